@@ -33,9 +33,9 @@ from lightning_sgd import get_aggregator
 from lightning_sgd._system.processes import START_METHOD
 from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic, send_traffic
-from lightning_sgd.strategies._base.replica import GradientReplica
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Purpose
+from lightning_sgd.strategies._equal.gradient_replica import GradientReplica
 from lightning_sgd.strategies.byzantine.bucket_scatter import count_buckets
 from lightning_sgd.strategies.byzantine.sharded_rule import NoResult, ShardedRule
 

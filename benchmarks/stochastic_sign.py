@@ -35,9 +35,9 @@ from lightning_sgd._system.processes import START_METHOD
 from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.functional.distributed.sign_votes import unpack_signs
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
-from lightning_sgd.strategies._base.replica import GradientReplica
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Purpose
+from lightning_sgd.strategies._equal.gradient_replica import GradientReplica
 from lightning_sgd.strategies.stochastic_sign.sign_vote import SignVote
 
 Step = Callable[[], object]

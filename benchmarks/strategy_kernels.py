@@ -41,13 +41,12 @@ import lightning_sgd as sgd
 from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd._tensors import devices
 from lightning_sgd.functional.distributed import lr_compensation, quantization
-from lightning_sgd.strategies._base import few_bits_check
-from lightning_sgd.strategies._base.reloads import watch
-from lightning_sgd.strategies._base.reloads.sampler import Sampler
-from lightning_sgd.strategies._base.replica import Replica
-from lightning_sgd.strategies._base.rounds import Round, RoundSettings
+from lightning_sgd.strategies._averaging.rounds import Round, RoundSettings
 from lightning_sgd.strategies._comm.in_flight import ThreadedWork
 from lightning_sgd.strategies._comm.replica_groups import Slices
+from lightning_sgd.strategies._guards import few_bits_check, reload_watch
+from lightning_sgd.strategies._guards.reload_history import Sampler
+from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 
 simulation: Any = import_module("support.devices.training")
 memory: Any = import_module("support.devices.kernels").memory
@@ -247,7 +246,7 @@ def counting(totals: Counter[str]) -> Iterator[None]:
         mock.patch("lightning_sgd.strategies._comm.replica_groups.ThreadedWork", CountedWork),
         mock.patch.object(devices, "CHUNK", devices.CHUNK * WIDTH**2 // FULL_WIDTH**2),
         # Samples of the weights do not shrink with the width, and only here would be a visible fraction of the model.
-        mock.patch.object(watch, "Sampler", lambda params: Sampler(list(params)[:1])),
+        mock.patch.object(reload_watch, "Sampler", lambda params: Sampler(list(params)[:1])),
         mock.patch.object(lr_compensation, "SAMPLE_SIZE", 256),
         mock.patch.object(few_bits_check, "WIDTH", 1),
         Counting(totals),
@@ -310,7 +309,7 @@ def time_round(compression: quantization.Compression) -> tuple[int, float, float
         wait_packed=lambda result: result,
     )
     settings = RoundSettings(peers=peers, compression=compression)
-    ours = Round(Replica(0, torch.optim.SGD(params)), settings)
+    ours = Round(OptimizerParameters(0, torch.optim.SGD(params)), settings)
     ours.begin_step()
     x, y = torch.randn(2, sum(param.numel() for param in params))
     rounds, additions = [], []

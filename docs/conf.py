@@ -71,9 +71,9 @@ nitpick_ignore_regex = [
     # Types of attributes that no user makes.
     (r"py:.*", r"lightning_sgd\.strategies\.byzantine\.sharded_rule\.StepReport"),
     (r"py:.*", r"lightning_sgd\.strategies\._comm\.all_to_all\.AllToAll"),
-    (r"py:.*", r"lightning_sgd\.strategies\._base\.preemption\.SharedStop"),
-    (r"py:.*", r"lightning_sgd\.strategies\._base\.replica\.Replica"),
-    (r"py:.*", r"lightning_sgd\.strategies\._base\.replica\.GradientReplica"),
+    (r"py:.*", r"lightning_sgd\.strategies\._stopping\.preemption\.SharedStop"),
+    (r"py:.*", r"lightning_sgd\.strategies\._weights\.parameters\.OptimizerParameters"),
+    (r"py:.*", r"lightning_sgd\.strategies\._equal\.gradient_replica\.GradientReplica"),
     (r"py:.*", r"lightning_sgd\.strategies\.elastic_local_sgd\.rounds\.CommittedModel"),
     (r"py:.*", r"lightning_sgd\.functional\.distributed\.traffic\.Traffic"),
     (r"py:.*", r"lightning_sgd\.functional\.noise\.spikes\.NormHistory"),

@@ -11,7 +11,7 @@ from typing import Any
 from lightning.pytorch.strategies import Strategy
 
 from lightning_sgd._lightning.bases import register_strategy
-from lightning_sgd.strategies._base.checkpoints.export import export_checkpoint
+from lightning_sgd.strategies._checkpoints.export import export_checkpoint
 from lightning_sgd.strategies.byzantine.byzantine import ByzantineStrategy
 from lightning_sgd.strategies.elastic_local_sgd import ElasticLocalSGDStrategy
 from lightning_sgd.strategies.gossip_pga import GossipPGAStrategy

@@ -21,17 +21,17 @@ from lightning_sgd.functional.distributed.gossip_pga import (
 )
 from lightning_sgd.functional.distributed.mixing import Mixing
 from lightning_sgd.functional.distributed.topologies import NAMED, Topology
-from lightning_sgd.strategies._base.mean_model import BufferPolicy, OptimizerStatePolicy
-from lightning_sgd.strategies._base.parameter_averaging import (
+from lightning_sgd.strategies._averaging.mean_model import BufferPolicy, OptimizerStatePolicy
+from lightning_sgd.strategies._averaging.parameter_averaging import (
     InitialWeights,
     ParameterAveragingStrategy,
     StartMethod,
 )
-from lightning_sgd.strategies._base.replica import Replica, copy_matching_
-from lightning_sgd.strategies._base.replica_layout import RanksPerReplica
 from lightning_sgd.strategies._comm.collectives import Purpose
 from lightning_sgd.strategies._comm.finite_means import FiniteMeans
 from lightning_sgd.strategies._comm.in_flight import PendingSendRecv
+from lightning_sgd.strategies._weights.parameters import OptimizerParameters, copy_matching_
+from lightning_sgd.strategies._weights.replica_layout import RanksPerReplica
 
 MixingOrder: TypeAlias = Literal["adapt_then_combine", "overlap"]
 WireType: TypeAlias = Literal["full", "bfloat16"]
@@ -230,11 +230,11 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
                 like = replica.flat.buffers or [torch.empty(0, device=self.root_device)]
                 replica.extra_tensors = [like[0].new_zeros(1)]
 
-    def uses_earlier_weights(self, replica: Replica) -> bool:
+    def uses_earlier_weights(self, replica: OptimizerParameters) -> bool:
         """Tell whether messages of the last step or drift corrections are pending."""
         return bool(self._mixers) and (self.in_background or self.drift_correction)
 
-    def after_step(self, replica: Replica) -> None:
+    def after_step(self, replica: OptimizerParameters) -> None:
         """Average over all ranks if a period has ended, else mix with the neighbours."""
         if not self._mixers:
             return
@@ -256,11 +256,11 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         if self.in_background and is_useful:
             mixer.send()
 
-    def _is_due(self, replica: Replica, num_since: int) -> bool:
+    def _is_due(self, replica: OptimizerParameters, num_since: int) -> bool:
         period = self._periods[replica.index].value if self.adaptive else self.period
         return period is not None and num_since >= period
 
-    def _average(self, replica: Replica) -> None:
+    def _average(self, replica: OptimizerParameters) -> None:
         for tensor in replica.extra_tensors:
             # Without a finite loss, the mean is negative and so ignored; a NaN would stop the run.
             tensor.copy_(self._losses[replica.index].value.nan_to_num(-1e30))
@@ -277,7 +277,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         for tensor in replica.extra_tensors:
             self._adapt(replica, float(tensor))
 
-    def _adapt(self, replica: Replica, loss: float) -> None:
+    def _adapt(self, replica: OptimizerParameters, loss: float) -> None:
         if replica.loss is None and not self._warned:
             self._warned = True
             warn_no_effect(
@@ -343,7 +343,7 @@ class Mixer:
         self,
         exchange: FiniteMeans,
         mixing: Mixing,
-        replica: Replica,
+        replica: OptimizerParameters,
         wire_dtype: torch.dtype | None,
         *,
         in_background: bool = False,
@@ -360,7 +360,7 @@ class Mixer:
         self._change: list[Tensor] | None = None
         replica.on_change.append(self._carry_over)
 
-    def _carry_over(self, replica: Replica, before: list[Tensor]) -> None:
+    def _carry_over(self, replica: OptimizerParameters, before: list[Tensor]) -> None:
         """Restrict the pending round to the parameters that are still trainable."""
         self.receive()
         old = self._flat

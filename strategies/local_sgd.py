@@ -14,16 +14,16 @@ from lightning_sgd._run.tail_start import expect_tail_start, num_steps_before_ta
 from lightning_sgd.functional.distributed.outer_optimizer import MakeOptimizer, OuterOptimizerName
 from lightning_sgd.functional.distributed.quantization import Compression
 from lightning_sgd.functional.optim.averaging import RunningMean
-from lightning_sgd.strategies._base.mean_model import BufferPolicy, OptimizerStatePolicy
-from lightning_sgd.strategies._base.parameter_averaging import (
+from lightning_sgd.strategies._averaging.mean_model import BufferPolicy, OptimizerStatePolicy
+from lightning_sgd.strategies._averaging.parameter_averaging import (
     InitialWeights,
     ParameterAveragingStrategy,
     StartMethod,
     describe_warm_up,
 )
-from lightning_sgd.strategies._base.replica import Replica
-from lightning_sgd.strategies._base.replica_layout import RanksPerReplica
-from lightning_sgd.strategies._base.rounds import Rounds
+from lightning_sgd.strategies._averaging.rounds import Rounds
+from lightning_sgd.strategies._weights.parameters import OptimizerParameters
+from lightning_sgd.strategies._weights.replica_layout import RanksPerReplica
 
 WhatToAverage: TypeAlias = Literal["last", "tail"]
 
@@ -224,7 +224,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
     def _distorts_edits(self) -> bool:
         return super()._distorts_edits or self.average_of == "tail"
 
-    def _carry_over(self, replica: Replica, before: list[Tensor]) -> None:
+    def _carry_over(self, replica: OptimizerParameters, before: list[Tensor]) -> None:
         if self._tails:
             self._tails[replica.index].carry_over(before, replica.tensors)
 
@@ -236,7 +236,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
             )
         super().on_train_start()
 
-    def after_step(self, replica: Replica) -> None:
+    def after_step(self, replica: OptimizerParameters) -> None:
         """Average models if a period has ended, and update the tail."""
         if replica.num_steps <= self.warmup_steps:
             replica.share()
@@ -246,7 +246,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         if self.average_of == "tail" and replica.num_steps > self._first_step_of_tail:
             self._tail(replica).update(replica.tensors)
 
-    def _synchronize(self, replica: Replica, fragment: int) -> None:
+    def _synchronize(self, replica: OptimizerParameters, fragment: int) -> None:
         assert self.common_model is not None
         is_last = fragment == self.fragments - 1
         is_plain = self.fragments == 1 and self._rounds[replica.index].origin is None
@@ -264,7 +264,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         if is_last:
             self._rounds.update_correction(replica)
 
-    def model_to_average(self, replica: Replica) -> list[Tensor] | None:
+    def model_to_average(self, replica: OptimizerParameters) -> list[Tensor] | None:
         """Return the mean of this rank's models since the tail began."""
         if self.average_of != "tail" or replica.num_steps <= self._first_step_of_tail:
             return None
@@ -295,7 +295,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         for replica, saved in zip(self.replicas, state["tails"], strict=False):
             self._tail(replica).load_state_dict(saved)
 
-    def _tail(self, replica: Replica) -> RunningMean:
+    def _tail(self, replica: OptimizerParameters) -> RunningMean:
         if not self._tails:
             self._tails = [RunningMean(each.tensors) for each in self.replicas]
         return self._tails[replica.index]

@@ -12,8 +12,8 @@ from lightning_sgd._run.log import record_measurements
 from lightning_sgd._tensors.distributed import gather_numbers
 from lightning_sgd.callbacks.communication_monitor.links import measure_links
 from lightning_sgd.callbacks.communication_monitor.rank_table import mean_row
-from lightning_sgd.strategies._base.unwrapped import UnwrappedStrategy
-from lightning_sgd.strategies._comm.step_clock import StepClock, StepTimes, milliseconds
+from lightning_sgd.strategies._core.step_clock import StepClock, StepTimes, milliseconds
+from lightning_sgd.strategies._core.unwrapped import UnwrappedStrategy
 
 MUCH_WAITING = 0.25
 """Fraction of a step. If the links leave that much unexplained, DDP is not said to be fine."""

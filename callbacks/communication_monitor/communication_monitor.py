@@ -53,7 +53,7 @@ from lightning_sgd.callbacks.communication_monitor.traffic_source import (
 from lightning_sgd.callbacks.communication_monitor.waits import Waits
 from lightning_sgd.functional.distributed.lateness import late_ranks
 from lightning_sgd.functional.distributed.traffic import Traffic
-from lightning_sgd.strategies._comm.step_clock import ENOUGH_STEPS, FIRST_STEPS, StepClock
+from lightning_sgd.strategies._core.step_clock import ENOUGH_STEPS, FIRST_STEPS, StepClock
 
 COUNTS = "bytes_per_step", "messages_per_step", "blocked_seconds_per_step"
 """What strategies of this package log themselves."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from lightning_sgd.functional.distributed.lateness import late_ranks, usual_work
-from lightning_sgd.strategies._comm.step_clock import milliseconds
+from lightning_sgd.strategies._core.step_clock import milliseconds
 
 
 class Latecomers:

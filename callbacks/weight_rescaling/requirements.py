@@ -20,7 +20,7 @@ from lightning_sgd.callbacks.trajectory_regularization import TrajectoryRegulari
 from lightning_sgd.callbacks.weight_rescaling.rescaled_optimizer import KNOWN_STATES, Settings
 from lightning_sgd.optimizers._stages import StagedOptimizer
 from lightning_sgd.optimizers.ml_bfgs.ml_bfgs import MLBFGS
-from lightning_sgd.strategies._base.parameter_averaging import ParameterAveragingStrategy
+from lightning_sgd.strategies._averaging.parameter_averaging import ParameterAveragingStrategy
 from lightning_sgd.strategies.overlap_local_sgd import OverlapLocalSGDStrategy
 
 _REMEMBERING = (StagedOptimizer, MLBFGS, LBFGS, TrajectoryRegularization, OverlapLocalSGDStrategy)

@@ -52,9 +52,9 @@ from torch.utils.data import DataLoader, Dataset
 
 from lightning_sgd import LocalSGDStrategy, OverlapLocalSGDStrategy
 from lightning_sgd._system.processes import START_METHOD
-from lightning_sgd.strategies._base.parameter_averaging import ParameterAveragingStrategy
-from lightning_sgd.strategies._base.replica import Replica, clone_all, copy_all_
+from lightning_sgd.strategies._averaging.parameter_averaging import ParameterAveragingStrategy
 from lightning_sgd.strategies._comm.collectives import Purpose
+from lightning_sgd.strategies._weights.parameters import OptimizerParameters, clone_all, copy_all_
 
 NUM_RANKS = 4
 PROCESSES: dict[str, Any] = {"start_method": START_METHOD, "timeout": timedelta(seconds=60)}
@@ -79,17 +79,17 @@ class Control(ParameterAveragingStrategy):
         """For the line at the start."""
         return f"compared with others every {self.period} steps"
 
-    def before_step(self, replica: Replica) -> None:
+    def before_step(self, replica: OptimizerParameters) -> None:
         """Anchors are the weights before the first step."""
         if not self.anchor:
             self.anchor, self.launched = clone_all(replica.tensors), clone_all(replica.tensors)
 
-    def after_step(self, replica: Replica) -> None:
+    def after_step(self, replica: OptimizerParameters) -> None:
         """At a boundary, the rule."""
         if replica.num_steps % self.period == 0:
             self.cross(replica)
 
-    def mean(self, replica: Replica) -> list[Tensor]:
+    def mean(self, replica: OptimizerParameters) -> list[Tensor]:
         """Of the models of all ranks."""
         assert self.exchange is not None
         replica.flat.pack()
@@ -97,14 +97,14 @@ class Control(ParameterAveragingStrategy):
         return clone_all(replica.flat.views)
 
     @abstractmethod
-    def cross(self, replica: Replica) -> None:
+    def cross(self, replica: OptimizerParameters) -> None:
         """What happens at a boundary."""
 
 
 class CoCoDStrategy(Control):
     """The mean of one boundary ago, plus what has been learnt since."""
 
-    def cross(self, replica: Replica) -> None:
+    def cross(self, replica: OptimizerParameters) -> None:
         """Replace what was launched by its mean."""
         parts = zip(replica.tensors, self.anchor, self.launched, strict=True)
         copy_all_(replica.tensors, [x + mean - launched for x, mean, launched in parts])
@@ -114,7 +114,7 @@ class CoCoDStrategy(Control):
 class ElasticAveragingStrategy(Control):
     """EASGD; every rank has a copy of the centre."""
 
-    def cross(self, replica: Replica) -> None:
+    def cross(self, replica: OptimizerParameters) -> None:
         """Ranks and centre attract each other."""
         mean, pairs = self.mean(replica), list(zip(replica.tensors, self.anchor, strict=True))
         copy_all_(replica.tensors, [x - 0.9 / NUM_RANKS * (x - centre) for x, centre in pairs])

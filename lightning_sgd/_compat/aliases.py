@@ -87,6 +87,21 @@ MODULES = {
     "sampling.output_gradients": "_capture.output_gradients",
     "sampling.row_follower": "_capture.row_follower",
     "sampling.row_values": "_capture.row_values",
+    "strategies._base": "strategies._core",
+    "strategies._base._user_clipping": "strategies._averaging.user_clipping",
+    "strategies._base.checkpoints": "strategies._checkpoints",
+    "strategies._base.checkpoints.export": "strategies._checkpoints.export",
+    "strategies._base.checkpoints.rank_checkpoints": "strategies._core.rank_checkpoints",
+    "strategies._base.checkpoints.saved_weights": "strategies._checkpoints.saved_weights",
+    "strategies._base.evaluation": "strategies._core.evaluation",
+    "strategies._base.grace_period": "strategies._stopping.grace_period",
+    "strategies._base.replica_layout": "strategies._weights.replica_layout",
+    "strategies._base.rounds": "strategies._averaging.rounds",
+    "strategies.byzantine.overlap": "strategies.byzantine.bucket_scatter",
+    "strategies.elastic_local_sgd.data_position": "strategies.elastic_local_sgd.recovery",
+    "strategies.hogwild.board": "strategies.hogwild.shared_model",
+    "strategies.hogwild.optimizer_states": "strategies.hogwild.shared_model",
+    "strategies.sharded_step.states": "strategies.sharded_step.sliced_replica",
 }
 """The old module gets every public name of the new one that it lacks."""
 
@@ -129,11 +144,11 @@ MEMBERS = {
     },
     "callbacks._monitoring.monitor:Monitor": {"announce": "describe_start", "glance": "cheap_look"},
     "callbacks.gaussianity_monitor:GaussianityHistory": {"in_words": "describe", "note": "record"},
-    "strategies._base.parameter_averaging:ParameterAveragingStrategy": {
+    "strategies._averaging.parameter_averaging:ParameterAveragingStrategy": {
         "candidate": "model_to_average",
         "consensus": "common_model",
     },
-    "strategies._base.unwrapped:UnwrappedStrategy": {
+    "strategies._core.unwrapped:UnwrappedStrategy": {
         "go_apart": "mark_diverged",
         "in_common": "average_over_ranks",
         "own_part": "rank_state",

@@ -252,7 +252,7 @@ def about_strategy(trainer: Trainer, ranks: int | None = None) -> Finding:
         ElasticLocalSGDStrategy,
         GossipPGAStrategy,
     )
-    from lightning_sgd.strategies._base.replica_layout import replica_size
+    from lightning_sgd.strategies._weights.replica_layout import replica_size
     from lightning_sgd.strategies.elastic_local_sgd.lighthouse import import_torchft
 
     strategy, ranks = trainer.strategy, ranks or trainer.world_size

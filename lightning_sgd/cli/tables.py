@@ -27,7 +27,7 @@ from lightning_sgd.cli.settings import Setting
 from lightning_sgd.data import TableDataModule
 from lightning_sgd.data.tables.frames import as_text
 from lightning_sgd.data.tables.notation import is_number
-from lightning_sgd.strategies._base.checkpoints.export import read_entries
+from lightning_sgd.strategies._checkpoints.export import read_entries
 
 if TYPE_CHECKING:
     from jsonargparse import Namespace

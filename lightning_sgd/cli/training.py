@@ -60,7 +60,7 @@ from lightning_sgd.cli.param_groups import ParamGroupsMixin
 from lightning_sgd.cli.settings import check_configs, peek_settings, read_settings, too_deep
 from lightning_sgd.cli.tables import PredictionFile, about_missing_checkpoint, link_model_to_table
 from lightning_sgd.data import TableDataModule
-from lightning_sgd.strategies._base.checkpoints.export import read_entries, read_mean_model
+from lightning_sgd.strategies._checkpoints.export import read_entries, read_mean_model
 
 
 class Parser(LightningArgumentParser):

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose, place
-from lightning_sgd.strategies._comm.diagnosis import raise_out_of_sync, raise_together
+from lightning_sgd.strategies._comm.failures import raise_out_of_sync, raise_together
 from lightning_sgd.strategies._comm.fingerprints import short_hash
 from lightning_sgd.strategies._comm.in_flight import InFlight, start_messages
 

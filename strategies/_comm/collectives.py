@@ -25,16 +25,18 @@ from lightning_sgd.functional.distributed.traffic import (
     broadcast_traffic,
     send_traffic,
 )
-from lightning_sgd.strategies._comm.device_queue import DeviceQueue
-from lightning_sgd.strategies._comm.diagnosis import explain_failure, raise_out_of_sync, raise_stray
 from lightning_sgd.strategies._comm.failures import (
     ExchangeError,
     FailureReports,
+    explain_failure,
     is_failed_exchange,
+    raise_out_of_sync,
+    raise_stray,
 )
 from lightning_sgd.strategies._comm.fingerprints import checksums, short_hash
 from lightning_sgd.strategies._comm.groups import close_groups, exists, group_for
 from lightning_sgd.strategies._comm.in_flight import (
+    DeviceQueue,
     InFlight,
     PendingMean,
     PendingSendRecv,

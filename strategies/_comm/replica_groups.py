@@ -17,7 +17,7 @@ from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffer
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic, send_traffic
 from lightning_sgd.strategies._comm.all_to_all import all_gather_single, payload_tag
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose, place
-from lightning_sgd.strategies._comm.diagnosis import raise_out_of_sync, raise_together
+from lightning_sgd.strategies._comm.failures import raise_out_of_sync, raise_together
 from lightning_sgd.strategies._comm.fingerprints import short_hash
 from lightning_sgd.strategies._comm.in_flight import (
     InFlight,

@@ -10,7 +10,8 @@ bucket, in a fixed order; the metadata, which name the buckets that have changed
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import TypeAlias
 
@@ -22,11 +23,11 @@ from torch.utils.hooks import RemovableHandle
 from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd.functional.distributed.flat_buffers import real
 from lightning_sgd.functional.robust.stacked_rows import all_finite
-from lightning_sgd.strategies._base.replica import GradientReplica
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Purpose
 from lightning_sgd.strategies._comm.fingerprints import short_hash
 from lightning_sgd.strategies._comm.in_flight import InFlight
+from lightning_sgd.strategies._equal.gradient_replica import GradientReplica
 
 PIECE = 2**16
 """Numbers in a message, about: shorter ones cost more work than their overlap saves."""
@@ -195,3 +196,37 @@ class BucketScatter:
 def _same_bits(first: Tensor, second: Tensor) -> bool:
     # As integers, because NaN differs from itself and −0 equals 0. NumPy compares several times as fast as torch.
     return np.array_equal(first.view(torch.int32).numpy(), second.view(torch.int32).numpy())
+
+
+class OverlappedAggregation:
+    """Lets a :class:`BucketScatter` watch the last backward pass of each optimizer step.
+
+    Args:
+        is_wanted: Whether anything leaves early. Shards consist of the same columns in any case.
+    """
+
+    def __init__(self, exchange: AllToAll, *, is_wanted: bool) -> None:
+        self.exchange, self.is_wanted = exchange, is_wanted
+        self._buckets: BucketScatter | None = None
+        self.is_stepping = False
+
+    @contextmanager
+    def step(self) -> Iterator[None]:
+        """Mark an optimizer step, whose closure makes the last backward pass of those that are accumulated."""
+        self.is_stepping = True
+        try:
+            yield
+        finally:
+            self.is_stepping = False
+            if self._buckets is not None:
+                self._buckets.unhook()
+
+    def buckets_of(self, replica: GradientReplica) -> BucketScatter | None:
+        """Return the buckets of the parameters that the optimizer has now; ``None`` without overlap."""
+        gradients = replica.current()
+        if self._buckets is not None and self._buckets.gradients is not gradients:
+            self._buckets.discard()
+            self._buckets = None
+        if self._buckets is None and self.is_wanted and gradients.num_buckets > 1:
+            self._buckets = BucketScatter(replica, self.exchange)
+        return self._buckets

@@ -25,18 +25,26 @@ from lightning_sgd._inputs.validation import (
 from lightning_sgd._run._message import detail, returns_str
 from lightning_sgd.aggregation import Aggregator, Attack, Mimic, get_aggregator
 from lightning_sgd.functional.distributed.flat_buffers import carry_over, spans
-from lightning_sgd.strategies._base.agreed_buffers import BufferRule
-from lightning_sgd.strategies._base.gradient_aggregation import GradientAggregationStrategy, Workers
-from lightning_sgd.strategies._base.reloads.watch import ReloadWatch
-from lightning_sgd.strategies._base.replica import GradientReplica, Replica
-from lightning_sgd.strategies._base.replica_layout import RanksPerReplica
-from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod
 from lightning_sgd.strategies._comm.agreed_rows import AgreedRows, check_agreement
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Purpose
-from lightning_sgd.strategies.byzantine.bucket_scatter import PIECE, Prepare, count_buckets
+from lightning_sgd.strategies._core.unwrapped import InitialWeights, StartMethod
+from lightning_sgd.strategies._equal.equal_replicas import BufferRule
+from lightning_sgd.strategies._equal.gradient_aggregation import (
+    GradientAggregationStrategy,
+    Workers,
+)
+from lightning_sgd.strategies._equal.gradient_replica import GradientReplica
+from lightning_sgd.strategies._guards.reload_watch import ReloadWatch
+from lightning_sgd.strategies._weights.parameters import OptimizerParameters
+from lightning_sgd.strategies._weights.replica_layout import RanksPerReplica
+from lightning_sgd.strategies.byzantine.bucket_scatter import (
+    PIECE,
+    OverlappedAggregation,
+    Prepare,
+    count_buckets,
+)
 from lightning_sgd.strategies.byzantine.dropped_gradients import DroppedGradients
-from lightning_sgd.strategies.byzantine.overlap import OverlappedAggregation
 from lightning_sgd.strategies.byzantine.robust_reduce import RobustReduce
 from lightning_sgd.strategies.byzantine.shard_audit import ShardAudit
 from lightning_sgd.strategies.byzantine.sharded_rule import (
@@ -409,7 +417,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
         for replica in self.replicas:
             self.momenta.forget(replica, spans(reloaded, replica.tensors))
 
-    def _carry_over(self, replica: Replica, before: list[Tensor]) -> None:
+    def _carry_over(self, replica: OptimizerParameters, before: list[Tensor]) -> None:
         def moved(values: Tensor | None) -> Tensor | None:
             return None if values is None else carry_over(values, before, replica.tensors)
 

@@ -9,7 +9,8 @@ from torch import Tensor
 
 from lightning_sgd.functional.distributed.flat_buffers import carry_over
 from lightning_sgd.functional.robust.robust_statistics import worker_momentum
-from lightning_sgd.strategies._base.replica import GradientReplica, Replica
+from lightning_sgd.strategies._equal.gradient_replica import GradientReplica
+from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 
 
 class WorkerMomentum:
@@ -43,12 +44,12 @@ class WorkerMomentum:
             momentum = self._of(replica, replica.gradients.rows)[0, begin : begin + len(part)]
             torch.lerp(momentum, part, 1 - self.beta, out=part)
 
-    def carry_over(self, replica: Replica, before: list[Tensor]) -> None:
+    def carry_over(self, replica: OptimizerParameters, before: list[Tensor]) -> None:
         """Keep the momentum of the parameters that are still trainable."""
         if (momentum := self._momenta.get(replica.index)) is not None:
             self._momenta[replica.index] = carry_over(momentum, before, replica.tensors)
 
-    def forget(self, replica: Replica, spans: list[slice]) -> None:
+    def forget(self, replica: OptimizerParameters, spans: list[slice]) -> None:
         """Let some coordinates start at zero."""
         for span in spans if replica.index in self._momenta else ():
             self._momenta[replica.index][:, span].zero_()

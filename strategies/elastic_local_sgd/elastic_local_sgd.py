@@ -34,16 +34,16 @@ from lightning_sgd._tensors.batches import tensors_in
 from lightning_sgd.functional.distributed.outer_optimizer import MakeOptimizer, OuterOptimizerName
 from lightning_sgd.functional.distributed.quantization import Compression
 from lightning_sgd.functional.distributed.traffic import Traffic
-from lightning_sgd.strategies._base.checkpoints.contents import KEY
-from lightning_sgd.strategies._base.checkpoints.saved_weights import SavedWeights
-from lightning_sgd.strategies._base.parameter_averaging import (
+from lightning_sgd.strategies._averaging.parameter_averaging import (
     ParameterAveragingStrategy,
     StartMethod,
 )
-from lightning_sgd.strategies._base.replica import Replica
-from lightning_sgd.strategies._base.rounds import Rounds
-from lightning_sgd.strategies._base.traffic_log import format_bytes
+from lightning_sgd.strategies._averaging.rounds import Rounds
+from lightning_sgd.strategies._checkpoints.contents import KEY
+from lightning_sgd.strategies._checkpoints.saved_weights import SavedWeights
 from lightning_sgd.strategies._comm.fingerprints import checksums, short_hash
+from lightning_sgd.strategies._core.traffic_log import format_bytes
+from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 from lightning_sgd.strategies.elastic_local_sgd import settings
 from lightning_sgd.strategies.elastic_local_sgd.coordinator import Coordinator
 from lightning_sgd.strategies.elastic_local_sgd.link import Link
@@ -343,13 +343,13 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
             dense = [tensor for tensor in tensors if not (tensor.is_sparse or tensor.is_nested)]
             self._running.first_batch = short_hash(str(checksums(dense)).encode())
 
-    def before_step(self, replica: Replica) -> None:
+    def before_step(self, replica: OptimizerParameters) -> None:
         """Average the gradients inside this replica."""
         super().before_step(replica)
         self._committed.begin_step()
         self._meetings.begin_step()
 
-    def _begin_origins(self, replica: Replica, new: list[Tensor]) -> None:
+    def _begin_origins(self, replica: OptimizerParameters, new: list[Tensor]) -> None:
         """Let replicas whose hooks have given them different origins receive the state of one of them."""
         self._rounds.begin_step(replica)
         if not replica.num_steps:
@@ -366,7 +366,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         self._running.recovery.cancel()
         self._extend_history(reloaded)
 
-    def after_step(self, replica: Replica) -> None:
+    def after_step(self, replica: OptimizerParameters) -> None:
         """Meet the other replicas after the first step, after each period, and after the last step."""
         if self._due_fragment(replica) is not None:
             self._meetings.meet("round")
@@ -374,11 +374,11 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
             self._meetings.meet("join")
         self._meetings.end_after_last_step()
 
-    def _is_empty_step(self, replica: Replica) -> bool:
+    def _is_empty_step(self, replica: OptimizerParameters) -> bool:
         """Recognize only what all replicas do alike, since they cannot ask each other."""
         return skips_backward(self._trainer)
 
-    def _after_empty_step(self, replica: Replica) -> None:
+    def _after_empty_step(self, replica: OptimizerParameters) -> None:
         super()._after_empty_step(replica)
         self._meetings.end_after_last_step()
 

@@ -6,9 +6,9 @@ from contextlib import suppress
 
 from lightning.pytorch import Trainer
 
-from lightning_sgd.strategies._base.replica_layout import ReplicaLayout
 from lightning_sgd.strategies._comm.collectives import Purpose
 from lightning_sgd.strategies._comm.fingerprints import short_hash
+from lightning_sgd.strategies._weights.replica_layout import ReplicaLayout
 from lightning_sgd.strategies.elastic_local_sgd.coordinator import Coordinator
 from lightning_sgd.strategies.elastic_local_sgd.quorums import QuorumTimeoutError, SignalledError
 from lightning_sgd.strategies.elastic_local_sgd.roster import Action

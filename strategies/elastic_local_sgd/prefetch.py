@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from lightning_sgd._tensors.shards import LocalRows
-from lightning_sgd.strategies._base.checkpoints.trees import Place, map_leaves
-from lightning_sgd.strategies._base.views import is_plain, view_of
+from lightning_sgd.strategies._checkpoints.leaves import Place, map_leaves
+from lightning_sgd.strategies._weights.views import is_plain, view_of
 from lightning_sgd.strategies.elastic_local_sgd import transfer
 from lightning_sgd.strategies.elastic_local_sgd.lighthouse import in_thread
 from lightning_sgd.strategies.elastic_local_sgd.link import PIECE_BYTES, Link

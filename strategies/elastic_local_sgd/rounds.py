@@ -15,13 +15,13 @@ from lightning_sgd._tensors.devices import to_host
 from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, elements, real
 from lightning_sgd.functional.distributed.outer_optimizer import fragment_of
-from lightning_sgd.strategies._base.hook_edits import have_means, is_unedited
-from lightning_sgd.strategies._base.mean_model import BufferPolicy, MeanModel
-from lightning_sgd.strategies._base.replica import Replica, copy_all_
-from lightning_sgd.strategies._base.rounds import Rounds, RoundSettings
-from lightning_sgd.strategies._base.views import is_plain
+from lightning_sgd.strategies._averaging.mean_model import BufferPolicy, MeanModel
+from lightning_sgd.strategies._averaging.rounds import Rounds, RoundSettings
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import checksums
+from lightning_sgd.strategies._weights.hook_edits import have_means, is_unedited
+from lightning_sgd.strategies._weights.parameters import OptimizerParameters, copy_all_
+from lightning_sgd.strategies._weights.views import is_plain
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
@@ -67,7 +67,7 @@ class CommittedModel(MeanModel):
         """Forget a final average, since training continues."""
         self._final, self.is_closed = {}, False
 
-    def _roll_back_frozen(self, replica: Replica, before: list[Tensor]) -> None:
+    def _roll_back_frozen(self, replica: OptimizerParameters, before: list[Tensor]) -> None:
         """Reset newly frozen parameters to their shared weights, because no later round includes them."""
         frozen = set(before).intersection(self.origin.weights) - set(replica.tensors)
         if not replica.is_shared:  # else they differ from these only by what user code did

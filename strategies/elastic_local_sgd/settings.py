@@ -19,8 +19,8 @@ from lightning_sgd._inputs.validation import Words, expect, expect_whole, is_who
 from lightning_sgd._lightning.modules import rename_logger
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._run.checks import FILE_LOGGERS
-from lightning_sgd.strategies._base.requirements import RUN_ONE_BATCH
 from lightning_sgd.strategies._comm.fingerprints import layout
+from lightning_sgd.strategies._guards.requirements import RUN_ONE_BATCH
 from lightning_sgd.strategies.elastic_local_sgd.addresses import listen_on
 from lightning_sgd.strategies.elastic_local_sgd.events import NAME
 from lightning_sgd.strategies.elastic_local_sgd.lighthouse import expect_url, import_torchft

@@ -13,10 +13,10 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._tensors.shards import LocalRows, is_sharded, local_part, with_rows
-from lightning_sgd.strategies._base.checkpoints.trees import Place, map_leaves
-from lightning_sgd.strategies._base.views import view_of
+from lightning_sgd.strategies._checkpoints.leaves import Place, map_leaves
 from lightning_sgd.strategies._comm.fingerprints import checksums
 from lightning_sgd.strategies._comm.objects import UnreadableError, from_bytes, to_bytes
+from lightning_sgd.strategies._weights.views import view_of
 from lightning_sgd.strategies.elastic_local_sgd.link import PIECE_BYTES
 
 Move: TypeAlias = Callable[[Tensor], object]

@@ -30,18 +30,16 @@ from lightning_sgd.functional.distributed.hogwild import (
 )
 from lightning_sgd.functional.robust.stacked_rows import all_finite
 from lightning_sgd.lr_schedulers.diminishing import DiminishingLR
-from lightning_sgd.strategies._base.agreement import broadcast_weights, verify_trainable
-from lightning_sgd.strategies._base.checkpoints import contents
-from lightning_sgd.strategies._base.equal_replicas import EqualReplicasStrategy
-from lightning_sgd.strategies._base.master_weights import MasterWeightCheck
-from lightning_sgd.strategies._base.replica import Replica
-from lightning_sgd.strategies._base.requirements import refuse_unattached
-from lightning_sgd.strategies._base.shared_updates import SharedUpdateCheck
-from lightning_sgd.strategies._base.unwrapped import StartMethod
+from lightning_sgd.strategies._checkpoints import contents
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import weights_fingerprint
-from lightning_sgd.strategies.hogwild.board import Board
-from lightning_sgd.strategies.hogwild.shared_model import SharedModel, refuse_unfreezing
+from lightning_sgd.strategies._core.unwrapped import StartMethod
+from lightning_sgd.strategies._equal.equal_replicas import EqualReplicasStrategy
+from lightning_sgd.strategies._guards.optimizer_checks import MasterWeightCheck, SharedUpdateCheck
+from lightning_sgd.strategies._guards.requirements import refuse_unattached
+from lightning_sgd.strategies._weights.agreement import broadcast_weights, verify_trainable
+from lightning_sgd.strategies._weights.parameters import OptimizerParameters
+from lightning_sgd.strategies.hogwild.shared_model import Board, SharedModel, refuse_unfreezing
 
 LOOK_SECONDS = 0.5
 """How often a rank looks whether the others still run."""
@@ -167,7 +165,7 @@ class HogwildStrategy(EqualReplicasStrategy):
         self._filters: torch.Generator | None = (
             None  # made later: spawned processes get no generator
         )
-        self._replicas: list[Replica] = []
+        self._replicas: list[OptimizerParameters] = []
         self._update_checks: dict[int, SharedUpdateCheck] = {}
         self._next_look, self._threads_before = 0.0, 0
         self._nonfinite_steps: list[int] = []
@@ -208,7 +206,7 @@ class HogwildStrategy(EqualReplicasStrategy):
         if self.share_buffers and self.common_model is not None:
             self.common_model.adopts_buffers = False  # the shared memory cannot grow
 
-    def take_over(self, replica: Replica) -> None:
+    def take_over(self, replica: OptimizerParameters) -> None:
         """Watch the first steps of an optimizer for master weights, and for updates that it sends to other ranks."""
         name, is_shared = type(self).__name__, self.share_optimizer_state
         remedy = "Change the settings of its groups instead."
@@ -232,7 +230,7 @@ class HogwildStrategy(EqualReplicasStrategy):
             self._share(self.exchange)
 
     @property
-    def replicas(self) -> list[Replica]:
+    def replicas(self) -> list[OptimizerParameters]:
         """The shared replicas, one per optimizer; empty outside of training."""
         return self._replicas
 
@@ -292,7 +290,7 @@ class HogwildStrategy(EqualReplicasStrategy):
             self.delays.read()
         return super().training_step(*args, **kwargs)
 
-    def before_step(self, replica: Replica) -> None:
+    def before_step(self, replica: OptimizerParameters) -> None:
         """Filter the gradients; in lockstep, wait for this rank's turn to write."""
         if self.shared is not None:
             self.shared.refuse_newcomers()
@@ -307,7 +305,7 @@ class HogwildStrategy(EqualReplicasStrategy):
         if self.shared is not None:
             self.shared.initial_states.adopt()
 
-    def _filter(self, replica: Replica, update_filter: int | float) -> None:
+    def _filter(self, replica: OptimizerParameters, update_filter: int | float) -> None:
         params = [param for param in replica.tensors if param.grad is not None]
         for param in params:
             if param.grad is not None and param.grad.is_sparse:
@@ -315,7 +313,7 @@ class HogwildStrategy(EqualReplicasStrategy):
         gradients = [param.grad for param in params if param.grad is not None]
         filter_gradients(gradients, update_filter, self._filters)
 
-    def after_step(self, replica: Replica) -> None:
+    def after_step(self, replica: OptimizerParameters) -> None:
         """Count the update; in lockstep, wait until all ranks have written."""
         super().after_step(replica)
         if self.shared is not None:
@@ -329,7 +327,7 @@ class HogwildStrategy(EqualReplicasStrategy):
         if self.exchange is not None:
             self._update_checks[replica.index].compare(replica)
 
-    def _report_nonfinite(self, replica: Replica, board: Board) -> None:
+    def _report_nonfinite(self, replica: OptimizerParameters, board: Board) -> None:
         """Name the origin of a NaN, which every other rank will see in its next batch."""
         # After the step, because hooks may still repair a gradient before it. A GradScaler skips such steps.
         if self.has_scaler:
@@ -479,7 +477,7 @@ def _is_finite(gradient: torch.Tensor | None, in_full: bool) -> bool:
     return all_finite(real(gradient._values() if gradient.is_sparse else gradient))
 
 
-class SmallReplica(Replica):
+class SmallReplica(OptimizerParameters):
     """Knows its size without a buffer for an exchange."""
 
     @property

@@ -16,8 +16,8 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import Words, expect
-from lightning_sgd.strategies._base.traffic_log import format_bytes
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
+from lightning_sgd.strategies._core.traffic_log import format_bytes
 
 MEMORY = "/dev/shm"  # noqa: S108  # no temporary file: the folder of Linux whose files are in memory
 

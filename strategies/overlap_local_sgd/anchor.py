@@ -19,10 +19,14 @@ from lightning_sgd.functional.distributed.overlap_local_sgd import (
     pull_back_,
     velocity_scale,
 )
-from lightning_sgd.strategies._base.replica import Replica, copy_all_, copy_matching_
-from lightning_sgd.strategies._base.rounds import Round, RoundSettings
+from lightning_sgd.strategies._averaging.round_means import Mean
+from lightning_sgd.strategies._averaging.rounds import Round, RoundSettings
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
-from lightning_sgd.strategies._comm.round_means import Mean
+from lightning_sgd.strategies._weights.parameters import (
+    OptimizerParameters,
+    copy_all_,
+    copy_matching_,
+)
 
 
 @dataclass
@@ -58,14 +62,14 @@ class AnchorRound(Round):
 
     def __init__(
         self,
-        replica: Replica,
+        replica: OptimizerParameters,
         settings: RoundSettings,
         *,
         holders: Collectives,
         pullback: float,
         momentum: float,
         scales_with_lr: bool,
-        may_log: Callable[[Replica], bool],
+        may_log: Callable[[OptimizerParameters], bool],
     ) -> None:
         super().__init__(replica, settings)
         self.holders, self.pullback, self.momentum = holders, pullback, momentum

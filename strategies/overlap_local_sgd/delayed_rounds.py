@@ -17,9 +17,9 @@ from lightning_sgd.functional.distributed.outer_optimizer import (
     saved_fragment,
 )
 from lightning_sgd.functional.distributed.overlap_local_sgd import shift_
-from lightning_sgd.strategies._base.replica import copy_all_, copy_matching_, positions
-from lightning_sgd.strategies._base.rounds import Round
-from lightning_sgd.strategies._comm.round_means import Mean
+from lightning_sgd.strategies._averaging.round_means import Mean
+from lightning_sgd.strategies._averaging.rounds import Round
+from lightning_sgd.strategies._weights.parameters import copy_all_, copy_matching_, positions
 
 
 @dataclass(kw_only=True)

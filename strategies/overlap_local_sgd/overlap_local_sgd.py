@@ -23,17 +23,17 @@ from lightning_sgd.functional.distributed.outer_optimizer import (
 )
 from lightning_sgd.functional.distributed.overlap_local_sgd import effective_step
 from lightning_sgd.functional.distributed.quantization import Compression
-from lightning_sgd.strategies._base.mean_model import BufferPolicy
-from lightning_sgd.strategies._base.parameter_averaging import (
+from lightning_sgd.strategies._averaging.mean_model import BufferPolicy
+from lightning_sgd.strategies._averaging.parameter_averaging import (
     InitialWeights,
     ParameterAveragingStrategy,
     StartMethod,
     describe_warm_up,
 )
-from lightning_sgd.strategies._base.replica import Replica
-from lightning_sgd.strategies._base.replica_layout import RanksPerReplica
-from lightning_sgd.strategies._base.requirements import replica_of
-from lightning_sgd.strategies._base.rounds import Rounds
+from lightning_sgd.strategies._averaging.rounds import Rounds
+from lightning_sgd.strategies._guards.requirements import replica_of
+from lightning_sgd.strategies._weights.parameters import OptimizerParameters
+from lightning_sgd.strategies._weights.replica_layout import RanksPerReplica
 from lightning_sgd.strategies.overlap_local_sgd.anchor import AnchorRound
 from lightning_sgd.strategies.overlap_local_sgd.delayed_rounds import DelayedRound
 
@@ -281,7 +281,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         if is_pulled and self.lr_compensation and self.make_outer is None:
             replica.scaled_step.scale(1 / effective_step(self.pullback, self.anchor_momentum))
 
-    def after_step(self, replica: Replica) -> None:
+    def after_step(self, replica: OptimizerParameters) -> None:
         """At a boundary, pull the model back and start the next average."""
         if replica.num_steps <= self.warmup_steps:
             replica.share()
@@ -289,11 +289,11 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
             self._rounds.synchronize(replica, fragment)
         self._peak_bytes.end_step(self.traffic)
 
-    def _due_fragment(self, replica: Replica) -> int | None:
+    def _due_fragment(self, replica: OptimizerParameters) -> int | None:
         step = replica.num_steps - self.warmup_steps
         return next(iter(due_fragments(step, self.period, self.fragments)), None)
 
-    def model_to_average(self, replica: Replica) -> list[Tensor] | None:
+    def model_to_average(self, replica: OptimizerParameters) -> list[Tensor] | None:
         """Return the anchor, or the weights of the outer optimizer, if that is to be evaluated."""
         if self.eval_model != "anchor":
             return None

@@ -19,13 +19,12 @@ from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._lightning.plugins import AFTER_CLOSURE_HOOK, run_after_closure
 from lightning_sgd._run._message import detail, returns_str
-from lightning_sgd.strategies._base.agreed_buffers import BufferRule
-from lightning_sgd.strategies._base.equal_replicas import EqualReplicasStrategy
-from lightning_sgd.strategies._base.gradient_hooks import STEP_HOOKS, GradientReads, user_hooks
-from lightning_sgd.strategies._base.replica import Replica
-from lightning_sgd.strategies._base.requirements import is_elementwise, replica_of
-from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod
 from lightning_sgd.strategies._comm.collectives import Collectives
+from lightning_sgd.strategies._core.unwrapped import InitialWeights, StartMethod
+from lightning_sgd.strategies._equal.equal_replicas import BufferRule, EqualReplicasStrategy
+from lightning_sgd.strategies._guards.gradient_hooks import STEP_HOOKS, GradientReads, user_hooks
+from lightning_sgd.strategies._guards.requirements import is_elementwise, replica_of
+from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 from lightning_sgd.strategies.sharded_step.sliced_replica import SlicedReplica
 
 
@@ -122,7 +121,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         self._gathers = False
         self._patches = Patches()
         self._reads: GradientReads | None = None
-        self._replicas: Sequence[Replica] = []
+        self._replicas: Sequence[OptimizerParameters] = []
 
     @property
     def _replaces_all_reduce(self) -> bool:
@@ -142,7 +141,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         return how + "; `param.grad` is " + gradients + f" (`full_gradients={self._gathers}`)"
 
     @property
-    def replicas(self) -> Sequence[Replica]:
+    def replicas(self) -> Sequence[OptimizerParameters]:
         """This rank's replicas, one per optimizer; empty outside of training."""
         return self._replicas
 
@@ -168,7 +167,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         names = {id(param): name for name, param in self._module.named_parameters()}
         exchange = self.exchange
         self._replicas = [
-            Replica(index, optimizer)
+            OptimizerParameters(index, optimizer)
             if exchange is None
             else SlicedReplica(index, optimizer, exchange, names)
             for index, optimizer in enumerate(self.optimizers)
@@ -189,7 +188,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
                 )
         super().begin()
 
-    def take_over(self, replica: Replica) -> None:
+    def take_over(self, replica: OptimizerParameters) -> None:
         """Check that the optimizer supports sharding."""
         refuse_unsuited(self.optimizers)
 
@@ -233,7 +232,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
             for replica in self._sliced:
                 replica.list_parameters()
 
-    def before_step(self, replica: Replica) -> None:
+    def before_step(self, replica: OptimizerParameters) -> None:
         """Average the gradients, and let the optimizer step this rank's slices."""
         if not isinstance(replica, SlicedReplica):
             return
@@ -251,7 +250,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
             run_after_closure(self.precision_plugin, model, optimizer)
         self._in_step(optimizer).cut_gradients(has_scaler=self.has_scaler)
 
-    def after_step(self, replica: Replica) -> None:
+    def after_step(self, replica: OptimizerParameters) -> None:
         """Gather the slices of all ranks."""
         if isinstance(replica, SlicedReplica):
             replica.finish_step()

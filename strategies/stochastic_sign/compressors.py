@@ -35,7 +35,7 @@ from lightning_sgd.functional.optim.signprox import (
     signprox_direction,
 )
 from lightning_sgd.functional.robust.stacked_rows import column_blocks
-from lightning_sgd.strategies._base.replica import GradientReplica
+from lightning_sgd.strategies._equal.gradient_replica import GradientReplica
 
 WidthRule: TypeAlias = Literal["rms", "max"]
 ProtectedUnit: TypeAlias = Literal["worker", "micro_batch"]

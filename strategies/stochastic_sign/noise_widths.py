@@ -7,8 +7,9 @@ from torch import Tensor
 
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.stochastic_sign import common_widths, smooth_widths
-from lightning_sgd.strategies._base.replica import GradientReplica, positions
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
+from lightning_sgd.strategies._equal.gradient_replica import GradientReplica
+from lightning_sgd.strategies._weights.parameters import positions
 from lightning_sgd.strategies.stochastic_sign.compressors import SignCompressor
 
 

@@ -10,7 +10,7 @@ from torch.optim import SGD
 from lightning_sgd._inputs.validation import expect, warn_outside_intended_use
 from lightning_sgd.optimizers.mass import MaSS
 from lightning_sgd.optimizers.tra import TRSGD
-from lightning_sgd.strategies._base.gradient_hooks import STEP_HOOKS, user_hooks
+from lightning_sgd.strategies._guards.gradient_hooks import STEP_HOOKS, user_hooks
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

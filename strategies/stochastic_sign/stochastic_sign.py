@@ -24,17 +24,18 @@ from lightning_sgd._run._message import detail, returns_str
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.flat_buffers import carry_over, spans
 from lightning_sgd.functional.distributed.stochastic_sign import common_widths, exceeds_noise
-from lightning_sgd.strategies._base.agreed_buffers import BufferRule
-from lightning_sgd.strategies._base.gradient_aggregation import (
+from lightning_sgd.strategies._comm.collectives import Purpose
+from lightning_sgd.strategies._comm.fingerprints import short_hash
+from lightning_sgd.strategies._core.unwrapped import InitialWeights, StartMethod
+from lightning_sgd.strategies._equal.equal_replicas import BufferRule
+from lightning_sgd.strategies._equal.gradient_aggregation import (
     GradientAggregationStrategy,
     Workers,
     accumulates,
 )
-from lightning_sgd.strategies._base.reloads.watch import ReloadWatch
-from lightning_sgd.strategies._base.replica import GradientReplica, Replica
-from lightning_sgd.strategies._base.unwrapped import InitialWeights, StartMethod
-from lightning_sgd.strategies._comm.collectives import Purpose
-from lightning_sgd.strategies._comm.fingerprints import short_hash
+from lightning_sgd.strategies._equal.gradient_replica import GradientReplica
+from lightning_sgd.strategies._guards.reload_watch import ReloadWatch
+from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 from lightning_sgd.strategies.stochastic_sign.compressors import (
     SignCompressor,
     StoSign,
@@ -261,7 +262,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         self._seed, self._has_warned = torch.initial_seed() % 2**63, False
         self._found, self._logged_shares = {}, {}
 
-    def take_over(self, replica: Replica) -> None:
+    def take_over(self, replica: OptimizerParameters) -> None:
         """Check that the optimizer suits votes."""
         refuse_momentum(self.compressor, replica.optimizer)
         if self.is_global_zero:
@@ -303,7 +304,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
             self._widths[replica.index].forget(reloaded, replica.tensors)
             self._votes[replica.index].forget(spans(reloaded, replica.tensors))
 
-    def _carry_over(self, replica: Replica, before: list[Tensor]) -> None:
+    def _carry_over(self, replica: OptimizerParameters, before: list[Tensor]) -> None:
         vote, widths = self._votes[replica.index], self._widths[replica.index]
         if vote.remembers and self.exchange is not None:
             self.exchange.expect_no_gradients(replica.num_steps)
@@ -496,7 +497,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         return sum(replica.num_steps for replica in self.replicas)
 
     @torch.no_grad()
-    def after_step(self, replica: Replica) -> None:
+    def after_step(self, replica: OptimizerParameters) -> None:
         """Let the compressor correct the parameters, identically on all ranks."""
         super().after_step(replica)
         self.compressor.finish(self._replicas[replica.index])

@@ -22,7 +22,7 @@ import lightning_sgd
 from lightning_sgd._run.checkpoint_checks import check_checkpoint
 from lightning_sgd._run.checks import about_folder
 from lightning_sgd.catalogue import plugins
-from lightning_sgd.strategies._base.checkpoints.files import load_verified
+from lightning_sgd.strategies._checkpoints.files import load_verified
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 

@@ -30,15 +30,15 @@ from torch.utils.data import DataLoader, TensorDataset
 import lightning_sgd
 from lightning_sgd._run.random_states import random_states, set_random_states
 from lightning_sgd.catalogue import plugins
-from lightning_sgd.strategies._base.checkpoints.contents import (
+from lightning_sgd.strategies._checkpoints.contents import (
     KEY,
     for_rank,
     is_complete,
     mean_of_states,
     refuse_malformed,
 )
-from lightning_sgd.strategies._base.checkpoints.files import load_verified, written_beside
-from lightning_sgd.strategies._base.checkpoints.placement import in_memory
+from lightning_sgd.strategies._checkpoints.files import load_verified, written_beside
+from lightning_sgd.strategies._checkpoints.placement import in_memory
 
 pytestmark = [
     pytest.mark.ranks,

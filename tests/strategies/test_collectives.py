@@ -12,7 +12,7 @@ from support.processes import run_ranks
 from support.waiting import HANG_SECONDS, HANG_TIMEOUT, short_timeout, wait_until
 
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
-from lightning_sgd.strategies._base.mean_model import MeanModel
+from lightning_sgd.strategies._averaging.mean_model import MeanModel
 from lightning_sgd.strategies._comm.checkpoint_parts import gather_parts
 from lightning_sgd.strategies._comm.collectives import (
     NUM_TAGS,

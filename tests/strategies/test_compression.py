@@ -27,9 +27,9 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from lightning_sgd import LocalSGDStrategy, OverlapLocalSGDStrategy
 from lightning_sgd.functional.distributed.quantization import FORMATS
 from lightning_sgd.functional.distributed.traffic import Traffic
-from lightning_sgd.strategies._base.replica import Replica
-from lightning_sgd.strategies._base.rounds import Round, RoundSettings
+from lightning_sgd.strategies._averaging.rounds import Round, RoundSettings
 from lightning_sgd.strategies._comm import replica_groups
+from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 from lightning_sgd.strategies.overlap_local_sgd.delayed_rounds import DelayedRound
 
 
@@ -187,7 +187,7 @@ def test_bfloat16_weights_lose_no_displacement_in_thousands_of_rounds(kind, oute
     )
     alone = single_peer()
     ours = Round(
-        Replica(0, torch.optim.SGD([weight])),
+        OptimizerParameters(0, torch.optim.SGD([weight])),
         RoundSettings(peers=alone, make_outer=outer, compression=kind),
     )
     ours.begin_step()
@@ -209,7 +209,10 @@ def test_a_round_from_a_diverged_origin_is_exact(kind, origin, dtype, make):
     weight = torch.nn.Parameter(torch.full((700,), origin, dtype=dtype))
     exact, loaded = [], torch.linspace(-1, 1, 700, dtype=dtype)
     alone = single_peer(all_reduce_mean=lambda *args: exact.append(args))
-    ours = make(Replica(0, torch.optim.SGD([weight])), RoundSettings(peers=alone, compression=kind))
+    ours = make(
+        OptimizerParameters(0, torch.optim.SGD([weight])),
+        RoundSettings(peers=alone, compression=kind),
+    )
     ours.begin_step()
     weight.data.copy_(loaded)
     for _ in range(3):

@@ -25,7 +25,7 @@ from torch.utils._pytree import tree_leaves
 from lightning_sgd import LocalSGDStrategy, export_checkpoint
 from lightning_sgd._run.manifest import MANIFEST
 from lightning_sgd._system.memory import available_bytes
-from lightning_sgd.strategies._base.checkpoints import dcp_parts, folders, memory
+from lightning_sgd.strategies._checkpoints import folders, single_file
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
@@ -73,7 +73,7 @@ def test_the_frozen_folder_resumes(frozen, tmp_path):
 def test_a_part_is_a_checkpoint_that_torch_reads(frozen, tmp_path):
     from torch.distributed.checkpoint import load
 
-    items = dcp_parts.PartReader(frozen, part(frozen, 0)).load("structure")["tensors"]
+    items = folders.PartReader(frozen, part(frozen, 0)).load("structure")["tensors"]
     key, shape, dtype = items["rows", ("common", "state_dict", "net.0.weight"), 0]
     rows = {key: torch.empty(shape, dtype=dtype)}
     load(rows, checkpoint_id=part(frozen, 0), no_dist=True)
@@ -200,7 +200,7 @@ def hostile_metadata(checkpoint):
 
 def hostile_structure(checkpoint):
     shutil.rmtree(folder := part(checkpoint, 1))
-    dcp_parts.write_part(folder, {"part": Plants(checkpoint / "planted")})
+    folders.write_part(folder, {"part": Plants(checkpoint / "planted")})
 
 
 def pointing_to(name):
@@ -223,7 +223,7 @@ def manifest_with(**changes):
 
 
 def flip_a_bit(checkpoint, rank=1):
-    reader = dcp_parts.PartReader(checkpoint, part(checkpoint, rank))
+    reader = folders.PartReader(checkpoint, part(checkpoint, rank))
     key, *_ = reader.load("structure")["tensors"][
         "rows", ("part", "optimizer_states", 0, "state", 0, "exp_avg"), 0
     ]
@@ -263,14 +263,14 @@ def test_a_rank_reads_only_its_part_and_all_report_its_damage(frozen, tmp_path):
     flip_a_bit(frozen, rank=3)
 
     def work(rank):
-        read, original = set(), dcp_parts.PartReader.load
+        read, original = set(), folders.PartReader.load
 
         def load(self, key, **kwargs):
             if "optimizer_states" in key:
                 read.add(self.folder.name)
             return original(self, key, **kwargs)
 
-        dcp_parts.PartReader.load = load
+        folders.PartReader.load = load
         with pytest.raises(ValueError, match=r"rank-3/__0_0\.distcp is damaged.*On rank 3"):
             fit(tmp_path, rank, 4, partial(FOLDER, ranks_per_replica=2), ShardedTied, resume=frozen)
         return read
@@ -306,7 +306,7 @@ def test_unsupported_targets_and_too_little_memory_are_reported_before_the_first
             with pytest.raises(ValueError, match=r"shared by all ranks.*rank 1 cannot"):
                 start(FOLDER)
         said = [start(FILE, "memory://bucket")]
-        memory.available_bytes = lambda: 1000
+        single_file.available_bytes = lambda: 1000
         said += [start(FILE), start(FILE, None), start(FOLDER)]
         said += [start(FILE, "memory://other"), start(FILE, plugins=[AsyncCheckpointIO()])]
         return ["Save to a local path" in each for each in said]
@@ -316,7 +316,10 @@ def test_unsupported_targets_and_too_little_memory_are_reported_before_the_first
 
 def test_a_container_limits_the_available_memory(tmp_path):
     assert available_bytes(tmp_path) is None
-    files = {"proc/meminfo": "MemAvailable: 8 kB", "sys/fs/cgroup/memory.stat": "anon 100\nfile 7"}
+    files = {
+        "proc/meminfo": "MemAvailable: 8 kB",
+        "sys/fs/cgroup/memory.stat": "anon 100\nfile 7",
+    }
     for limit, expected in (("max", 8192), ("500", 400)):
         for name, text in (files | {"sys/fs/cgroup/memory.max": limit}).items():
             (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)

@@ -20,7 +20,7 @@ from support.waiting import HANG_SECONDS, short_timeout, wait_until_stopped
 from torch.utils.data import DataLoader, IterableDataset
 
 from lightning_sgd import LocalSGDStrategy
-from lightning_sgd.strategies._base.checkpoints.contents import KEY
+from lightning_sgd.strategies._checkpoints.contents import KEY
 
 pytestmark = [pytest.mark.drill, pytest.mark.ranks]
 

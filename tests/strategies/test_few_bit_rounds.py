@@ -11,8 +11,8 @@ from support.threaded_rounds import on_threads, round_of
 from torch import nn
 
 from lightning_sgd.functional.distributed.outer_optimizer import PRESETS
-from lightning_sgd.strategies._base.replica import Replica
-from lightning_sgd.strategies._base.rounds import Rounds, RoundSettings
+from lightning_sgd.strategies._averaging.rounds import Rounds, RoundSettings
+from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 from lightning_sgd.strategies.overlap_local_sgd.delayed_rounds import DelayedRound
 
 NUM_ROUNDS, BATCH_SIZE = 80, 32
@@ -166,7 +166,7 @@ def test_error_feedback_whose_blocks_cross_tensors_arrives_whole(saved, compress
 
     def work(peers):
         module, (index, _) = tensors(), peers.slices.part
-        replica = Replica(0, torch.optim.SGD(module.parameters()))
+        replica = OptimizerParameters(0, torch.optim.SGD(module.parameters()))
         rounds = Rounds([replica], RoundSettings(peers=peers, compression=compression))
         rounds.begin_step(replica)
         sent, returned = blocks(peers.rank, index), blocks(2, index).chunk(2)[peers.rank]

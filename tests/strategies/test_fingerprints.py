@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from lightning_sgd.strategies._base.checkpoints.edits import digests, sources
+from lightning_sgd.strategies._checkpoints.edits import digests, sources
 from lightning_sgd.strategies._comm.fingerprints import checksum, fingerprint, layout, short_hash
 
 

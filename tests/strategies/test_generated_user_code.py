@@ -7,8 +7,8 @@ import pytest
 from support.user_code import LIKE_LOOP, generate
 from support.user_code.judge import REJECTED, RIGHT, WRONG, judge
 
-from lightning_sgd.strategies._base.checkpoints import rank_checkpoints
-from lightning_sgd.strategies._base.rounds import Rounds
+from lightning_sgd.strategies._averaging.rounds import Rounds
+from lightning_sgd.strategies._core import rank_checkpoints
 
 pytestmark = pytest.mark.ranks
 

@@ -32,9 +32,9 @@ from torch.distributed import HashStore
 from torch.utils.data import DataLoader, Dataset
 
 from lightning_sgd import LocalSGDStrategy, ShardedStepStrategy
-from lightning_sgd.strategies._base import grace_period
-from lightning_sgd.strategies._comm.attempts import of_this_attempt
 from lightning_sgd.strategies._comm.failures import ExchangeError
+from lightning_sgd.strategies._comm.groups import of_this_attempt
+from lightning_sgd.strategies._stopping import grace_period
 
 pytestmark = [
     # Lightning looks for an earlier checkpoint of this kind.

@@ -28,7 +28,7 @@ from torch.utils.data import DataLoader, Sampler, TensorDataset
 
 from lightning_sgd import DiminishingLR, HogwildStrategy
 from lightning_sgd.strategies.hogwild.hogwild import _is_finite
-from lightning_sgd.strategies.hogwild.optimizer_states import InitialStates
+from lightning_sgd.strategies.hogwild.shared_model import InitialStates
 
 
 def hogwild(**settings):

@@ -19,13 +19,13 @@ from torch.testing._internal.two_tensor import TwoTensor
 
 from lightning_sgd._tensors.distributed import gather_bytes, gather_texts
 from lightning_sgd.strategies import LocalSGDStrategy
-from lightning_sgd.strategies._base import agreement
-from lightning_sgd.strategies._base.checkpoints._spool import Spool
-from lightning_sgd.strategies._comm import _frames, checkpoint_parts, objects
+from lightning_sgd.strategies._checkpoints.gathering import Spool
+from lightning_sgd.strategies._comm import checkpoint_parts, objects
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.checkpoint_parts import gather_parts
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._comm.objects import UnreadableError, from_bytes, to_bytes
+from lightning_sgd.strategies._weights import agreement
 
 pytestmark = pytest.mark.drill
 
@@ -125,14 +125,16 @@ def test_a_spooled_part_may_hold_an_allowed_wrapper_subclass(tmp_path):
     assert (found["state"].a.tolist(), found["state"].b.tolist()) == ([1, 1, 1], [0, 0, 0])
 
 
-@pytest.mark.parametrize("totals", [[-1], [LIMIT * 8 + 1], [5, 4], [_frames.FRAME_BYTES + 1]])
+@pytest.mark.parametrize(
+    "totals", [[-1], [LIMIT * 8 + 1], [5, 4], [checkpoint_parts.FRAME_BYTES + 1]]
+)
 def test_frames_of_impossible_lengths_are_refused(totals):
     def receive(tensor):
         if tensor.dtype == torch.int64:
             tensor.fill_(totals.pop(0))
 
     with pytest.raises(UnreadableError):
-        list(_frames.receive_frames(receive, LIMIT * 8))
+        list(checkpoint_parts.receive_frames(receive, LIMIT * 8))
 
 
 def test_the_bomb_of_these_tests_works(tmp_path):
@@ -162,7 +164,9 @@ def lie(rank, liar, monkeypatch, content):
     """Let one rank send other bytes than it should, wherever containers are written as bytes."""
     if rank == liar:
         monkeypatch.setattr(objects, "to_bytes", lambda _: content)
-        monkeypatch.setattr(_frames, "write_to", lambda write, _: write(content.numpy().data))
+        monkeypatch.setattr(
+            checkpoint_parts, "write_to", lambda write, _: write(content.numpy().data)
+        )
 
 
 @pytest.mark.ranks
@@ -195,7 +199,7 @@ def test_a_broadcast_of_code_is_refused(tmp_path, monkeypatch):
     def work(rank):
         # Past the check by which an honest sender would refuse it.
         bomb = to_bytes(["", Bomb(tmp_path / "ran")])
-        monkeypatch.setattr("lightning_sgd.strategies._comm.values._write", lambda _: bomb)
+        monkeypatch.setattr("lightning_sgd.strategies._comm.objects._write", lambda _: bomb)
         dist.barrier()
         strategy = LocalSGDStrategy(period=2)
         strategy.parallel_devices = [torch.device("cpu")]

@@ -20,8 +20,8 @@ from torch.distributed.fsdp import fully_shard
 
 from lightning_sgd import LocalSGDStrategy
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
-from lightning_sgd.strategies._base.checkpoints.folders import FolderWriter
-from lightning_sgd.strategies._comm import device_queue
+from lightning_sgd.strategies._checkpoints.folders import FolderWriter
+from lightning_sgd.strategies._comm import in_flight
 from lightning_sgd.strategies._comm.collectives import Collectives
 
 pytestmark = pytest.mark.ranks
@@ -118,12 +118,12 @@ def test_a_round_longer_than_the_timeout_is_no_timeout(tmp_path, monkeypatch):
             return clock.now > self.end
 
     def work(rank):
-        clock.now = device_queue.time.monotonic()
-        monkeypatch.setattr(device_queue, "time", clock)
+        clock.now = in_flight.time.monotonic()
+        monkeypatch.setattr(in_flight, "time", clock)
         monkeypatch.setattr(torch.cpu, "Event", BusyEvent)
         exchange, buffers = Collectives(HANG_TIMEOUT), FlatBuffers([torch.ones(3)])
         reports, timeout = exchange.failure_reports, timedelta(minutes=2)
-        exchange._queue = device_queue.DeviceQueue(torch.device("cpu"), reports, timeout)
+        exchange._queue = in_flight.DeviceQueue(torch.device("cpu"), reports, timeout)
         buffers.pack()
         pending = exchange.all_reduce_mean_async(buffers, step=8)
         clock.now += 600  # the local steps

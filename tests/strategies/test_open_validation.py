@@ -11,7 +11,7 @@ from support.strategy_training import flat, sgd
 from support.training import Regression, batches, trainer
 
 from lightning_sgd._lightning.patches import Patches
-from lightning_sgd.strategies._base.open_validation import OpenValidation
+from lightning_sgd.strategies._stopping.open_validation import OpenValidation
 
 
 class Swapping(Regression):

@@ -20,7 +20,7 @@ from support.strategy_training import (
 from support.training import Regression, network
 
 from lightning_sgd import LocalSGDStrategy, NoEffectWarning
-from lightning_sgd.strategies._base.checkpoints.contents import KEY
+from lightning_sgd.strategies._checkpoints.contents import KEY
 
 NESTEROV = partial(torch.optim.SGD, lr=0.7, momentum=0.9, nesterov=True)
 ADAM = partial(torch.optim.Adam, lr=0.01, betas=(0.9, 0.99), eps=1e-3)

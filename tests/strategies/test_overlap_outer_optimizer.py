@@ -14,7 +14,7 @@ from support.strategy_training import FORK, Run, flat, loader, sgd, simulate, sp
 from support.training import network
 
 from lightning_sgd import NoEffectWarning, OverlapLocalSGDStrategy
-from lightning_sgd.strategies._base.checkpoints.contents import KEY
+from lightning_sgd.strategies._checkpoints.contents import KEY
 
 NESTEROV = partial(torch.optim.SGD, lr=0.7, momentum=0.9, nesterov=True)
 ADAM = partial(torch.optim.Adam, lr=0.01, betas=(0.9, 0.99), eps=1e-3)

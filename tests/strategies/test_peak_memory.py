@@ -30,8 +30,8 @@ from lightning_sgd import (
 from lightning_sgd._tensors import devices
 from lightning_sgd.callbacks._monitoring.replicas import common_weights
 from lightning_sgd.functional.distributed.outer_optimizer import OuterOptimizer
-from lightning_sgd.strategies._base.checkpoints import _spool
-from lightning_sgd.strategies._comm import _frames
+from lightning_sgd.strategies._checkpoints import gathering
+from lightning_sgd.strategies._comm import checkpoint_parts
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 on_linux = pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="reads /proc, sets limits")
@@ -112,8 +112,8 @@ def no_mapping(*args, **kwargs):
 @pytest.mark.parametrize(("strategy", "module"), [(DILOCO, Tied), (SHARDED, ShardedTied)])
 def test_the_file_is_the_same_from_memory_and_from_the_disk(tmp_path, strategy, module):
     def work(rank):
-        _frames.FRAME_BYTES, reads, read = 1000, [], _spool.Spool.read
-        _spool.Spool.read = lambda *args: reads.append(name) or read(*args)
+        checkpoint_parts.FRAME_BYTES, reads, read = 1000, [], gathering.Spool.read
+        gathering.Spool.read = lambda *args: reads.append(name) or read(*args)
         run = make_trainer(tmp_path, 4, strategy, max_steps=3)
         run.fit(module(), loader(rank, 4))
         for name, patched in changes.items():
@@ -143,7 +143,7 @@ def test_a_full_disk_raises_on_all_ranks_and_keeps_the_previous_file(tmp_path, s
     import resource
 
     def work(rank):
-        _frames.FRAME_BYTES, file, errors = 500, tmp_path / "saved" / "last.ckpt", []
+        checkpoint_parts.FRAME_BYTES, file, errors = 500, tmp_path / "saved" / "last.ckpt", []
         signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
         run = make_trainer(tmp_path, 4, strategy, max_steps=3)
         run.fit(module(), loader(rank, 4))

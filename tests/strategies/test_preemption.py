@@ -28,7 +28,7 @@ from torch.distributed.distributed_c10d import _world
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from lightning_sgd import GossipPGAStrategy, LocalSGDStrategy, OverlapLocalSGDStrategy
-from lightning_sgd.strategies._base.checkpoints.contents import KEY
+from lightning_sgd.strategies._checkpoints.contents import KEY
 
 pytestmark = [
     pytest.mark.drill,

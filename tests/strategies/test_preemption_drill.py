@@ -26,7 +26,7 @@ from support.waiting import HANG_SECONDS, PROCESS_SECONDS, is_running, short_tim
 from support.warm_python import start
 
 from lightning_sgd.catalogue import plugins
-from lightning_sgd.strategies._base.checkpoints.contents import KEY
+from lightning_sgd.strategies._checkpoints.contents import KEY
 
 pytestmark = [
     pytest.mark.drill,

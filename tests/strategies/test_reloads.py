@@ -26,9 +26,9 @@ from lightning_sgd import (
     ShardedStepStrategy,
     StochasticSignStrategy,
 )
-from lightning_sgd.strategies._base import unwrapped
-from lightning_sgd.strategies._base.reloads.sampler import Sampler
 from lightning_sgd.strategies._comm.roll_call import RollCall
+from lightning_sgd.strategies._core import unwrapped
+from lightning_sgd.strategies._guards.reload_history import Sampler
 
 pytestmark = pytest.mark.ranks
 

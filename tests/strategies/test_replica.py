@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from lightning_sgd.strategies._base.replica import GradientReplica
+from lightning_sgd.strategies._equal.gradient_replica import GradientReplica
 
 
 class Counting(torch.optim.SGD):

@@ -25,7 +25,7 @@ from lightning_sgd import (
     TailAveraging,
     export_checkpoint,
 )
-from lightning_sgd.strategies._base.checkpoints.contents import KEY
+from lightning_sgd.strategies._checkpoints.contents import KEY
 
 pytestmark = [pytest.mark.ranks, pytest.mark.filterwarnings("ignore::UserWarning")]
 

@@ -9,7 +9,7 @@ from support.strategy_training import Regression, Run, sgd
 from torch import nn
 
 from lightning_sgd import ShardedStepStrategy
-from lightning_sgd.strategies._base.checkpoints.saved_weights import SavedWeights
+from lightning_sgd.strategies._checkpoints.saved_weights import SavedWeights
 
 
 def tied_model():

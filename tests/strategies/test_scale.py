@@ -24,17 +24,17 @@ from support.waiting import HANG_SECONDS
 from lightning_sgd._run import checkpoint_checks
 from lightning_sgd._run.manifest import Manifest
 from lightning_sgd._system.files import Archive
-from lightning_sgd.strategies._base.checkpoints import contents, dcp_parts
-from lightning_sgd.strategies._base.checkpoints.contents import KEY, Layout
-from lightning_sgd.strategies._base.checkpoints.deferred import Readers
-from lightning_sgd.strategies._base.checkpoints.files import load_verified
-from lightning_sgd.strategies._base.checkpoints.pieces import make_piece
-from lightning_sgd.strategies._base.checkpoints.placement import in_memory
-from lightning_sgd.strategies._base.checkpoints.rank_checkpoints import Rank, RankCheckpoints
+from lightning_sgd.strategies._checkpoints import contents, folders
+from lightning_sgd.strategies._checkpoints.contents import KEY, Layout
+from lightning_sgd.strategies._checkpoints.files import load_verified
+from lightning_sgd.strategies._checkpoints.leaves import Readers
+from lightning_sgd.strategies._checkpoints.pieces import make_piece
+from lightning_sgd.strategies._checkpoints.placement import in_memory
 from lightning_sgd.strategies._comm import failures
 from lightning_sgd.strategies._comm.failures import FailureReports, Waiting
 from lightning_sgd.strategies._comm.in_flight import all_reduce_on_tree
 from lightning_sgd.strategies._comm.roll_call import RollCall
+from lightning_sgd.strategies._core.rank_checkpoints import Rank, RankCheckpoints
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*every rank starts from")
 
@@ -276,10 +276,10 @@ def save_file(path, num_ranks):
 
 def save_folder(path, num_ranks):
     parts = path / f"parts-{'0' * 16}"
-    dcp_parts.write_part(
+    folders.write_part(
         parts / "rank-0", make_piece({**common(), KEY: {"shared": {}}}, part_of(0), None)
     )
-    dcp_parts.write_part(parts / "rank-5", make_piece(None, part_of(5), None))
+    folders.write_part(parts / "rank-5", make_piece(None, part_of(5), None))
     for rank in set(range(num_ranks)) - {0, 5}:  # links, which are quicker to write
         (parts / f"rank-{rank}").symlink_to("rank-5")
     settings = {"num_ranks": num_ranks, "num_parts": num_ranks, "has_optimizer_states": True}
@@ -301,7 +301,7 @@ def load(path, rank, num_ranks):
 def reads(monkeypatch):
     """Sizes of the tensors whose checksums are computed, and the folders of the parts that are opened."""
     found = SimpleNamespace(tensors=[], parts=set())
-    crc, is_intact, init = checkpoint_checks._crc, Archive._is_intact, dcp_parts.PartReader.__init__
+    crc, is_intact, init = checkpoint_checks._crc, Archive._is_intact, folders.PartReader.__init__
 
     def in_file(archive, record):
         found.tensors += [record.file_size] * ("/data/" in record.filename)
@@ -315,7 +315,7 @@ def reads(monkeypatch):
         checkpoint_checks, "_crc", lambda x: found.tensors.append(x.nbytes()) or crc(x)
     )
     monkeypatch.setattr(Archive, "_is_intact", in_file)
-    monkeypatch.setattr(dcp_parts.PartReader, "__init__", opened)
+    monkeypatch.setattr(folders.PartReader, "__init__", opened)
     return found
 
 

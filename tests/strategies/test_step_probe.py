@@ -8,8 +8,7 @@ import torch
 from torch import optim
 
 from lightning_sgd import MaSS, NovoGrad
-from lightning_sgd.strategies._base.compensation.probe import Step, probe
-from lightning_sgd.strategies._base.compensation.scaled_step import ScaledStep
+from lightning_sgd.strategies._averaging.compensation import ScaledStep, Step, probe
 
 
 def weights():

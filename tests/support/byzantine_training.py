@@ -9,8 +9,8 @@ from lightning.pytorch import Callback
 from torch.nn.utils import parameters_to_vector
 
 import lightning_sgd
-from lightning_sgd.strategies._base.replica import GradientReplica
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
+from lightning_sgd.strategies._equal.gradient_replica import GradientReplica
 from support.strategy_training import (
     FORK,
     GLOBAL_BATCH,

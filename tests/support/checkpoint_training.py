@@ -7,7 +7,7 @@ from itertools import islice
 import torch
 from lightning.pytorch import Callback
 
-from lightning_sgd.strategies._base.checkpoints.contents import KEY
+from lightning_sgd.strategies._checkpoints.contents import KEY
 from support.callback_training import Classifier, digits
 from support.strategy_training import Run, flat, loader, sgd
 from support.training import Regression

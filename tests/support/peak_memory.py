@@ -11,7 +11,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
 from lightning_sgd._tensors import devices
-from lightning_sgd.strategies._comm import _frames
+from lightning_sgd.strategies._comm import checkpoint_parts
 from support.replica_checkpoints import make_trainer
 
 DEPTH, WIDTH = 24, 362
@@ -47,7 +47,7 @@ def copies(name):
 def fit_wide(folder, strategy, module=Wide, **settings):
     """Train until between two rounds; chunks and frames are as small beside this model as beside a large one."""
     ctypes.CDLL(None).mallopt(-3, 2**16)  # M_MMAP_THRESHOLD: freed tensors return to the system
-    devices.CPU_CHUNK, _frames.FRAME_BYTES = 2**15, 2**18
+    devices.CPU_CHUNK, checkpoint_parts.FRAME_BYTES = 2**15, 2**18
     torch.manual_seed(0)
     run = make_trainer(
         folder,

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import torch
 
-from lightning_sgd.strategies._base.replica import Replica
-from lightning_sgd.strategies._base.rounds import Round, RoundSettings
+from lightning_sgd.strategies._averaging.rounds import Round, RoundSettings
 from lightning_sgd.strategies._comm.replica_groups import Slices
+from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 from support.waiting import HANG_SECONDS
 
 
@@ -65,7 +65,8 @@ def on_threads(work, num_replicas, ranks_per_replica=1):
 def round_of(peers, module, optimizer, compression, kind=Round, **settings):
     settings["module"] = None if peers.rank else module
     made = kind(
-        Replica(0, optimizer), RoundSettings(peers=peers, compression=compression, **settings)
+        OptimizerParameters(0, optimizer),
+        RoundSettings(peers=peers, compression=compression, **settings),
     )
     made.begin_step()
     return made

@@ -22,9 +22,9 @@ from support.waiting import HANG_TIMEOUT, short_timeout
 from torch.utils.checkpoint import checkpoint
 
 from lightning_sgd import ALIE, ByzantineStrategy, SignFlip
-from lightning_sgd.strategies._base import equal_replicas
-from lightning_sgd.strategies._base.replica import GradientReplica
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
+from lightning_sgd.strategies._equal import equal_replicas
+from lightning_sgd.strategies._equal.gradient_replica import GradientReplica
 from lightning_sgd.strategies.byzantine import bucket_scatter
 
 pytestmark = [

@@ -22,7 +22,7 @@ from support.warm_python import start
 from torch.multiprocessing import ProcessExitedException, ProcessRaisedException
 
 from lightning_sgd import HogwildStrategy
-from lightning_sgd.strategies._base.checkpoints.contents import KEY
+from lightning_sgd.strategies._checkpoints.contents import KEY
 from lightning_sgd.strategies.hogwild import shared_memory
 
 pytestmark = [

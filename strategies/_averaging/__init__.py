@@ -1,0 +1,1 @@
+"""The base of strategies whose replicas differ between rounds."""

@@ -1,0 +1,220 @@
+"""Scale the learning rates of an optimizer while it updates the weights, unseen by hooks, schedulers and loggers."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from copy import deepcopy
+from enum import Enum, auto
+from functools import partial
+from inspect import signature
+from itertools import product
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from lightning_sgd._inputs.validation import warn_no_effect
+from lightning_sgd._run.random_states import random_states_kept
+
+LR, GRADIENT, DECAY = 1e-3, 1e-3, 0.5
+NUM_STEPS = 8  # RAdam normalizes from the sixth on
+_PLAIN = {"capturable": False, "fused": False}
+_Settings = dict[str, Any]
+
+
+class Step(Enum):
+    """The kind of step that a parameter group takes."""
+
+    PROPORTIONAL = auto()  # to the gradient
+    NORMALIZED = auto()
+    NORMALIZED_WITH_DECAY = auto()  # which shrinks the weights by `lr * weight_decay`
+    NORMALIZED_WITH_TENSOR_DECAY = auto()  # likewise, and both may be tensors
+
+
+class _NoCondition(Tensor):
+    """Fails where a compiled step would: in a branch on its value."""
+
+    def __bool__(self) -> bool:
+        raise TypeError
+
+
+class ProbeError(Exception):
+    """An optimizer cannot be probed, or its step cannot be scaled."""
+
+
+def probe(optimizer: Optimizer) -> list[Step]:
+    """Return the kind of step of each parameter group; the optimizer and the random generators stay as they are."""
+    for inner in vars(optimizer).values():  # of a wrapper such as Lookahead
+        is_other = isinstance(inner, Optimizer) and inner is not optimizer
+        if is_other and inner.param_groups is optimizer.param_groups:
+            optimizer = inner
+    variants: list[dict[str, float]] = [{}, {"scale": 10}, {"factor": 2}, {"decay": DECAY}]
+    # A constructor may take anything, such as a model. It runs only if the step needs it, as Adagrad's does.
+    # Some fused optimizers run only on the device of the parameters.
+    groups, failure = optimizer.param_groups, None
+    devices = [torch.device("cpu"), *(x.device for group in groups for x in group["params"][:1])]
+    for device, build in product(dict.fromkeys(devices), [_copy_attributes, _construct]):
+        with random_states_kept([device]), warnings.catch_warnings(), torch.device("cpu"):
+            warnings.simplefilter("ignore")
+            run, decaying = (
+                partial(_last_steps, optimizer, build, device),
+                Step.NORMALIZED_WITH_DECAY,
+            )
+            try:
+                runs = [run(**each) for each in variants]
+            except Exception as error:  # of foreign code
+                failure = error
+                continue
+            if all(isinstance(group["lr"], Tensor) for group in groups):
+                with suppress(Exception), torch.compiler.set_stance("force_eager"):
+                    run(decay=torch.tensor(DECAY).as_subclass(_NoCondition))
+                    decaying = Step.NORMALIZED_WITH_TENSOR_DECAY
+            return [_classify(decaying, *steps) for steps in zip(*runs, strict=True)]
+    raise ProbeError(f"a small copy of it raised {failure!r}") from failure
+
+
+def _classify(
+    decaying: Step, plain: Tensor, steeper: Tensor, doubled: Tensor, decayed: Tensor
+) -> Step:
+    if steeper.norm() > 10**0.5 * plain.norm():
+        return Step.PROPORTIONAL
+    if not (doubled - 2 * plain).norm() < 0.1 * plain.norm():
+        raise ProbeError("its step is not proportional to the `lr` of its parameter groups")
+    decay = LR * DECAY * _pattern(plain.shape, 0)
+    is_decoupled = (plain - decayed - decay).norm() < 0.1 * decay.norm()
+    return decaying if is_decoupled else Step.NORMALIZED
+
+
+def _last_steps(
+    optimizer: Optimizer,
+    build: Callable[..., Optimizer],
+    device: torch.device,
+    scale: float = 1,
+    factor: float = 1,
+    decay: float | Tensor = 0.0,
+) -> list[Tensor]:
+    """Return each group's last step, with ``scale`` on all gradients and ``factor`` on the last learning rate."""
+    torch.default_generator.manual_seed(0)
+    changes, params, groups = {"lr": LR, "weight_decay": decay, **_PLAIN}, [], []
+    for group in optimizer.param_groups:
+        num_dims = max((param.dim() for param in group["params"]), default=2)
+        params.append(
+            torch.nn.Parameter(_pattern(torch.Size([4] * max(1, num_dims)), 0).to(device))
+        )
+        groups.append(_settings(group, changes) | {"params": params[-1:]})
+        groups[-1].pop("param_names", None)
+    defaults, attributes = (_settings(x, changes) for x in (optimizer.defaults, vars(optimizer)))
+    twin = build(type(optimizer), groups, defaults, attributes)
+
+    def closure(step: int) -> Any:
+        for param in params:
+            pattern = _pattern(param.shape, 1) + _pattern(param.shape, step) / 2
+            param.grad = scale * GRADIENT * pattern.to(device)
+        for group in twin.param_groups if step == NUM_STEPS else ():
+            group["lr"] = group["lr"] * factor  # in the closure, as in training
+        return torch.ones(())
+
+    for step in range(1, NUM_STEPS + 1):
+        before = [param.detach().clone() for param in params]
+        twin.step(partial(closure, step))
+    if any(group["lr"] != LR * factor for group in twin.param_groups):
+        raise ValueError("The optimizer sets its own learning rate.")
+    return [(param.detach() - old).cpu() for param, old in zip(params, before, strict=True)]
+
+
+def _copy_attributes(
+    cls: type[Optimizer], groups: list[_Settings], defaults: _Settings, attributes: _Settings
+) -> Optimizer:
+    twin = object.__new__(cls)
+    Optimizer.__setstate__(twin, attributes | {"defaults": {}})  # as `copy.copy` fills a new one
+    Optimizer.__init__(twin, groups, defaults)
+    return twin
+
+
+def _construct(
+    cls: type[Optimizer], groups: list[_Settings], defaults: _Settings, attributes: _Settings
+) -> Optimizer:
+    known, (_, *names) = attributes | defaults, signature(cls).parameters
+    return cls(groups, **{name: known[name] for name in names if name in known})
+
+
+def _settings(given: _Settings, changes: _Settings) -> _Settings:
+    kept = {key: deepcopy(x) for key, x in given.items() if _is_setting(x)}
+    return kept | {key: x for key, x in changes.items() if given.get(key) is not None}
+
+
+def _is_setting(value: object) -> bool:
+    """Tell a hyperparameter from weights, state and other objects that the twin must not share."""
+    if isinstance(value, tuple | list):
+        return all(map(_is_setting, value))
+    return value is None or isinstance(value, int | float | str | Enum | torch.dtype)
+
+
+def _pattern(shape: torch.Size, seed: int) -> Tensor:
+    return torch.randn(shape, generator=torch.Generator().manual_seed(seed), dtype=torch.float32)
+
+
+class ScaledStep:
+    """Scales the steps of one optimizer."""
+
+    def __init__(self, optimizer: Optimizer) -> None:
+        self.optimizer = optimizer
+        self._kinds: list[Step] = []
+        self._replaced: list[tuple[dict[str, Any], str, Any, Any]] = []
+        self._lrs: dict[tuple[int, torch.device], Tensor] = {}
+
+    def kinds(self, *, warns: bool = True) -> list[Step]:
+        """Return the kind of step of each parameter group, probed whenever their number has changed."""
+        if len(self._kinds) != (num_groups := len(self.optimizer.param_groups)):
+            try:
+                self._kinds = probe(self.optimizer)
+            except ProbeError as error:
+                self._kinds = [Step.PROPORTIONAL] * num_groups
+                if warns:
+                    warn_no_effect(
+                        f"`lr_compensation` has no effect on {type(self.optimizer).__name__}, because {error}. If it "
+                        "normalizes its step as Adam does, raise its learning rate by up to the square root of the "
+                        "number of replicas."
+                    )
+        return self._kinds
+
+    def normalizes(self, *, warns: bool = True) -> bool:
+        """Tell whether any parameter group normalizes its step."""
+        return any(kind != Step.PROPORTIONAL for kind in self.kinds(warns=warns))
+
+    def describe(self) -> str:
+        """Say what the probe has decided."""
+        name, kinds = type(self.optimizer).__name__, self.kinds()
+        if not self.normalizes():
+            return f"not compensated for {name}"
+        count = len(kinds) - kinds.count(Step.PROPORTIONAL)
+        return f"compensated for {name}" + f" in {count} of {len(kinds)} groups" * (
+            count < len(kinds)
+        )
+
+    def scale(self, factor: float, kinds: Sequence[Step] | None = None) -> None:
+        """Scale all groups until :meth:`restore`; given their kinds, only normalized steps, and not their decay."""
+        self.restore()
+        groups = self.optimizer.param_groups
+        for index, kind in enumerate(kinds or [Step.NORMALIZED] * len(groups)):
+            group = groups[index]
+            values = {} if kind == Step.PROPORTIONAL else {"lr": group["lr"] * factor}
+            if isinstance(lr := values.get("lr"), Tensor) and not lr.requires_grad:
+                # At one address, for CUDA graphs. Not in the user's tensor, which groups may share.
+                values["lr"] = self._lrs.setdefault((index, lr.device), lr).copy_(lr)
+            if kind in (Step.NORMALIZED_WITH_DECAY, Step.NORMALIZED_WITH_TENSOR_DECAY):
+                values["weight_decay"] = group["weight_decay"] / factor
+            if kind == Step.NORMALIZED_WITH_TENSOR_DECAY:  # each new float would be compiled anew
+                values["weight_decay"] = torch.as_tensor(values["weight_decay"])
+            self._replaced += [(group, key, group[key], x) for key, x in values.items()]
+            group.update(values)
+
+    def restore(self) -> None:
+        """Put the user's values back, unless a hook of the optimizer has set others since."""
+        for group, key, old, new in self._replaced:
+            if group[key] is new:
+                group[key] = old
+        self._replaced = []

@@ -1,0 +1,136 @@
+"""Keep and exchange the control variates that correct a replica's gradients."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Set
+from typing import Any
+
+import torch
+from lightning.pytorch import Trainer
+from torch import Tensor
+
+from lightning_sgd._inputs.validation import Words, expect
+from lightning_sgd.functional.distributed.drift_correction import correct_, new_correction
+from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers
+from lightning_sgd.strategies._comm.collectives import Purpose
+from lightning_sgd.strategies._comm.replica_groups import Counterparts
+from lightning_sgd.strategies._weights.parameters import (
+    OptimizerParameters,
+    copy_matching_,
+    positions,
+)
+
+
+class DriftCorrection:
+    """The corrections of one optimizer's gradients. They are zero in the first round."""
+
+    def __init__(self, peers: Counterparts, replica: OptimizerParameters) -> None:
+        self.peers, self.replica = peers, replica
+        self._reset()
+
+    def _reset(self) -> None:
+        self._corrections, self._totals = FlatBuffers([]), FlatBuffers([])
+        self._num_summed = torch.zeros(())  # steps of this round with finite gradients
+        self._used: set[Tensor] = set()  # in this round, by this replica
+        self._active: set[Tensor] = set()  # used in the last round, by any replica
+
+    def _follow(self) -> None:
+        """Allocate for the trainable parameters; those that were just unfrozen start from zero."""
+        if not self._totals.holds(tensors := self.replica.tensors):
+            self._corrections = _carried_over(self._corrections, tensors)
+            self._totals = _carried_over(self._totals, tensors)
+
+    def restart(self, reloaded: Set[Tensor]) -> None:
+        """Let some parameters start from zero."""
+        if reloaded >= set(self.replica.tensors):
+            self._reset()
+        for flat in self._corrections, self._totals:
+            for index in positions(list(reloaded), flat.tensors):
+                flat.views[index].zero_()
+
+    def apply(self, trainer: Trainer, clipping: tuple[float, str] | None = None) -> None:
+        """Correct a step's gradients before they are unscaled, and clipped by the Trainer or as ``clipping`` says."""
+        self._follow()
+        params = self.replica.tensors
+        used = [param for param in params if param.grad is not None]
+        if not used:  # a skipped batch
+            return
+        self._used.update(used)
+        gradients, indices = [], []
+        for index, param in enumerate(params):
+            if param.grad is None and param in self._active:
+                param.grad = torch.zeros_like(param)  # or the corrections would not sum to zero
+            if param.grad is not None:
+                gradients.append(param.grad)
+                indices.append(index)
+        dense = not any(gradient.is_sparse for gradient in gradients)
+        remedy = "Set sparse=False in the embedding, or drift_correction=False."
+        expect(dense, "gradients", "dense with drift correction", Words("a sparse one"), remedy)
+        scale = torch.ones((), device=gradients[0].device)
+        if (scaler := getattr(trainer.precision_plugin, "scaler", None)) is not None:
+            scale = scaler.scale(scale)  # `get_scale` would wait for the device
+        threshold, algorithm = clipping or (
+            trainer.gradient_clip_val,
+            trainer.gradient_clip_algorithm,
+        )
+        is_finite = correct_(
+            gradients,
+            [self._corrections.views[index] for index in indices],
+            [self._totals.views[index] for index in indices],
+            scale,
+            **{"max_value" if algorithm == "value" else "max_norm": threshold or None},
+        )
+        self._num_summed = self._num_summed + is_finite
+
+    def update(self) -> None:
+        """End a round: exchange the mean gradients, and derive new corrections. All ranks call this together."""
+        peers, params, step = self.peers, self.replica.tensors, self.replica.num_steps
+        if not params:
+            return
+
+        def all_reduce(packed: Tensor, combine: Callable[[Tensor], Tensor]) -> Tensor:
+            return peers.wait_packed(peers.start_packed(packed, combine, Purpose.GRADIENTS, step))
+
+        for total, correction in zip(self._totals.buffers, self._corrections.buffers, strict=True):
+            count = self._num_summed.to(total.device)
+            total.addcmul_(correction, count, value=-1).div_(count.clamp(min=1))
+            mine = peers.slices.wire(total)[HEADER:]
+            new = new_correction(mine, peers.num_ranks, all_reduce)
+            peers.slices.put(new[: len(mine)], correction, Purpose.GRADIENTS, step)
+            total.zero_()
+        flags = peers.anywhere([param in self._used for param in params], step)
+        self._active = {param for param, flag in zip(params, flags, strict=True) if flag}
+        self._used, self._num_summed = set(), torch.zeros(())
+        for correction, is_active in zip(self._corrections.views, flags, strict=True):
+            if not is_active:
+                correction.zero_()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state. Ranks of an unsharded replica have equal buffers, and each stores one slice."""
+        buffers, params = [*self._corrections.buffers, *self._totals.buffers], self.replica.tensors
+        return {
+            "slices": [self.peers.slices.wire(buffer) for buffer in buffers],
+            "num_summed": self._num_summed,
+            "used": positions(list(self._used), params),
+            "active": positions(list(self._active), params),
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore :meth:`state_dict`, or start from zero if it is empty. All ranks call this together."""
+        self._reset()
+        if not state.get("slices"):
+            return
+        self._follow()
+        buffers = [*self._corrections.buffers, *self._totals.buffers]
+        for buffer, saved in zip(buffers, state["slices"], strict=True):
+            self.peers.slices.put(saved[HEADER:], buffer, Purpose.STATE, self.replica.num_steps)
+        self._num_summed = state["num_summed"]
+        self._used, self._active = (
+            {self.replica.tensors[index] for index in state[key]} for key in ("used", "active")
+        )
+
+
+def _carried_over(old: FlatBuffers, tensors: list[Tensor]) -> FlatBuffers:
+    new = FlatBuffers(tensors)
+    copy_matching_(new.tensors, new.views, old.tensors, old.views)
+    return new

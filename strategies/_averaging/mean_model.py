@@ -1,0 +1,266 @@
+"""The common model of replicas whose weights differ between rounds: their mean."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Literal, TypeAlias
+
+import torch
+from torch import Tensor
+from torch.nn import Module
+from torch.optim import Optimizer
+
+from lightning_sgd._inputs.validation import warn_no_effect
+from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, elements, real, unique
+from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
+from lightning_sgd.strategies._comm.fingerprints import short_hash
+from lightning_sgd.strategies._comm.finite_means import FiniteMeans
+from lightning_sgd.strategies._core.common_model import CommonModel
+from lightning_sgd.strategies._weights.hook_edits import combine_, discrete_tensors
+from lightning_sgd.strategies._weights.parameters import OptimizerParameters, state_tensors
+
+BufferPolicy: TypeAlias = Literal["average", "local", "rank0"]
+OptimizerStatePolicy: TypeAlias = Literal["keep", "reset", "average"]
+
+
+class MeanModel(CommonModel):
+    """The mean of the ranks' models, which also continues training after a round.
+
+    Frozen parameters are not part of the rounds, but user code may change them, as it does an EMA teacher. Ranks
+    compare their checksums before each use of the common model, and average only those that differ. Likewise, a buffer
+    is sent only once it has been seen to differ, so attention masks and frozen batch norm statistics never are.
+    Integers and masks have no mean, and are taken from rank 0: masks in every round, integers for the common model.
+
+    Args:
+        exchange: Connects the ranks; ``None`` on one rank, whose ``model_to_average`` is the mean.
+        model_to_average: Returns this rank's model as it enters the mean; ``None`` for the parameters themselves.
+    """
+
+    def __init__(
+        self,
+        exchange: Collectives | None,
+        optimizers: Sequence[Optimizer],
+        parameters: Sequence[Tensor],
+        buffers: Callable[[], Mapping[str, Tensor]],
+        model_to_average: Callable[[OptimizerParameters], Sequence[Tensor] | None],
+        buffer_policy: BufferPolicy,
+        state_policy: OptimizerStatePolicy,
+    ) -> None:
+        super().__init__(buffers)
+        self.exchange = exchange
+        self.replicas = [
+            OptimizerParameters(index, optimizer) for index, optimizer in enumerate(optimizers)
+        ]
+        self.model_to_average = model_to_average
+        self.buffer_policy, self.state_policy = buffer_policy, state_policy
+        self._parameters = unique(parameters)
+        self._varying_names: set[str] = set()  # of buffers that have differed, and have a mean
+        self._buffers_diverged = False
+        self._has_trained = False
+        self.identical = self._presumed_constant()
+        self._has_warned = False
+
+    @property
+    def is_diverged(self) -> bool:
+        """Whether weights or buffers may differ from the common ones."""
+        if self.is_closed:
+            return False
+        if self.exchange is None:
+            return any(self.model_to_average(replica) is not None for replica in self.replicas)
+        if self._weights_differ or (self._has_trained and self._presumed_constant()):
+            return True
+        return self._buffers_diverged and self.buffer_policy != "local"
+
+    @property
+    def _weights_differ(self) -> bool:
+        return any(not r.is_shared or self.model_to_average(r) is not None for r in self.replicas)
+
+    @property
+    def _step(self) -> int:
+        return self.replicas[0].num_steps
+
+    def mark_diverged(self) -> None:
+        """Expect buffers to differ; the replicas record by themselves whether their weights do."""
+        self._buffers_diverged, self._has_trained = self._has_buffers, True
+        if self.exchange is not None:
+            self.identical = []
+
+    @property
+    def _buffers(self) -> list[Tensor]:
+        return unique(list(self._named_buffers().values()))
+
+    @property
+    def _varying_buffers(self) -> list[Tensor]:
+        named = self._named_buffers()
+        return unique([x for name, x in named.items() if name in self._varying_names])
+
+    def _names(self, buffers: Sequence[Tensor]) -> set[str]:
+        wanted = set(buffers)
+        return {name for name, x in self._named_buffers().items() if x in wanted}
+
+    def _presumed_constant(self) -> list[Tensor]:
+        """List the frozen parameters, and the buffers that have not differed yet."""
+        changing = set(self._varying_buffers).union(*(replica.tensors for replica in self.replicas))
+        return [x for x in (*self._parameters, *self._buffers) if x not in changing]
+
+    def settle(
+        self, replica: OptimizerParameters, before: Sequence[Tensor], module: Module
+    ) -> None:
+        """Average newly frozen parameters one last time, because no later round includes them.
+
+        The buffers of frozen layers are combined with them, or they would jump in the next round.
+        """
+        assert self.exchange is not None
+        trainable, step = set(replica.tensors), replica.num_steps
+        frozen = [tensor for tensor in before if tensor not in trainable]
+        combine_(self.exchange, self.exchange.differing(frozen, step), Purpose.ROUND, step)
+        if frozen and self.buffer_policy != "local":
+            trained = {tensor for each in self.replicas for tensor in each.tensors}
+            layers = [part for part in module.modules() if trained.isdisjoint(part.parameters())]
+            buffers = unique([x for layer in layers for x in layer.buffers(recurse=False)])
+            self._average_buffers(self._compare_in_round(buffers), Purpose.ROUND)
+            self._varying_names -= self._names(buffers)  # until a checksum differs again
+
+    def average(self, replica: OptimizerParameters, *, measure: bool = False) -> Tensor | None:
+        """Continue training from the mean of the weights; buffers and optimizer state as the policies say.
+
+        Args:
+            measure: Whether to return the distance of this rank's weights from the mean.
+        """
+        moved = None
+        if self.exchange is not None:
+            # All ranks exchange weights, buffers and optimizer state in this order.
+            flat = replica.flat
+            flat.pack()
+            self.exchange.peers.all_reduce_mean(flat, Purpose.ROUND, replica.num_steps)
+            if measure:
+                moved = replica.distance(is_finite=self.exchange.peers.means_are_finite)
+            flat.unpack()
+            self.average_rest(replica)
+        replica.share()
+        return moved
+
+    def average_rest(self, replica: OptimizerParameters) -> None:
+        """Continue with buffers and optimizer state as the policies say; the weights stay as they are."""
+        if self.exchange is not None:
+            if replica.index == 0 and self.buffer_policy != "local":
+                self.follow_new_buffers()
+                self._compare_in_round(_without(self._buffers, self._varying_buffers))
+                self._average_buffers(self._varying_buffers, Purpose.ROUND)
+                self._buffers_diverged = False
+            self._average_state(self.exchange, replica)
+
+    def finalize(self) -> None:
+        """Leave the mean on all ranks."""
+        self.swap_in_finally()
+        super().finalize()
+        for replica in self.replicas:
+            replica.share()
+
+    def swap_in_finally(self) -> None:
+        """Put the mean in place, once all ranks have reached the end."""
+        if self._own is None and not self.is_closed and not self._weights_differ:
+            self._compare_places()
+        elif self._own is None and not self.is_closed:
+            # As before a validation: this rank's own weights take the memory of their gradients.
+            for replica in self.replicas:
+                for tensor in replica.tensors:
+                    tensor.grad = None
+        super().swap_in_finally()
+
+    def _weights(self) -> list[Tensor]:
+        return [*self._parameters, *(() if self.buffer_policy == "local" else self._buffers)]
+
+    def _compare_places(self) -> None:
+        """Find out a rank that ends with equal weights while others go on, and weights that hooks made differ."""
+        if self.exchange is not None:
+            self.exchange.peers.expect_same_place(
+                self.replicas[0].scratch(), Purpose.CONSENSUS, self._step
+            )
+            for replica in self.replicas:
+                mine = short_hash(str(self.exchange.checksums(replica.tensors)).encode())
+                replica.is_shared, _ = self.exchange.meet(Purpose.CONSENSUS, self._step, mine)
+
+    def _load(self) -> None:
+        for replica in self.replicas:
+            if (source := self.model_to_average(replica)) is None and replica.is_shared:
+                continue
+            if source is not None and (reloaded := self._reloaded_since_step()):
+                pairs = zip(replica.tensors, source, strict=True)
+                source = [x.detach() if x in reloaded else other for x, other in pairs]
+            flat = replica.scratch()
+            self._back_up(flat.tensors, flat.views)
+            flat.pack(None if source is None else [*source, *replica.extra_tensors])
+            # A source must not hide a NaN in the weights, and a running mean of infinities is NaN.
+            for view, own in zip(flat.views, flat.tensors, strict=True) if source else ():
+                view.copy_(view.where(elements(own).isfinite(), elements(own).detach()))
+            if self.exchange is not None:
+                self.exchange.peers.all_reduce_mean(flat, Purpose.CONSENSUS, replica.num_steps)
+            flat.unpack()
+        if self.exchange is None:
+            return
+        # After the weights, whose tag detects a rank that is in another exchange.
+        compared = self._presumed_constant()
+        differing = self.exchange.differing(compared, self._step)
+        self.identical = _without(compared, differing)
+        self._back_up([*differing, *self._varying_buffers])
+        buffers = _without(differing, self._parameters)
+        if self.buffer_policy != "local":
+            self._take_discrete(buffers, Purpose.CONSENSUS)
+            self._average_buffers(self._varying_buffers, Purpose.CONSENSUS)
+        combine_(self.exchange, _without(differing, buffers), Purpose.CONSENSUS, self._step)
+
+    def _compare_in_round(self, buffers: Sequence[Tensor]) -> list[Tensor]:
+        """Take masks that differ from rank 0, and return the buffers that must be averaged; integers stay local."""
+        assert self.exchange is not None
+        compared = [x for x in buffers if real(x).is_floating_point() or x.dtype == torch.bool]
+        return self._take_discrete(self.exchange.differing(compared, self._step), Purpose.ROUND)
+
+    def _take_discrete(self, differing: Sequence[Tensor], purpose: Purpose) -> list[Tensor]:
+        """Take integers and masks from rank 0; note and return the other buffers."""
+        assert self.exchange is not None
+        discrete = discrete_tensors(self.exchange, differing, self._named_buffers(), self._step)
+        for buffer in discrete:
+            self.exchange.broadcast_(buffer, purpose, self._step)
+        others = _without(differing, discrete)
+        self._varying_names |= self._names(others)
+        return others
+
+    def _average_buffers(self, buffers: Sequence[Tensor], purpose: Purpose) -> None:
+        assert self.exchange is not None
+        # In float64, so that elements that are equal on all ranks keep their value.
+        flat = FlatBuffers(buffers, exact=True)
+        flat.pack()
+        if self.buffer_policy == "average":
+            self.exchange.all_reduce_mean(flat, purpose, self._step)
+        else:
+            self.exchange.broadcast(flat, purpose, self._step)
+            if isinstance(self.exchange, FiniteMeans):
+                self.exchange.check(flat, purpose, self._step)
+        flat.unpack()
+
+    def _average_state(self, exchange: Collectives, replica: OptimizerParameters) -> None:
+        if exchange.peers.num_ranks == 1:
+            return
+        if self.state_policy == "reset":
+            replica.optimizer.state.clear()
+        if self.state_policy != "average":
+            return
+        tensors = state_tensors(replica)
+        # A rank may lack the state of a parameter that it has not used yet, or whose first step a GradScaler skipped.
+        if not exchange.all_equal(sum(tensor.numel() for tensor in tensors), replica.num_steps):
+            if not self._has_warned:
+                warn_no_effect(
+                    "optimizer_state='average' waits until all ranks have state for the same parameters."
+                )
+            self._has_warned = True
+        elif tensors:
+            flat = FlatBuffers(tensors)
+            flat.pack()
+            exchange.peers.all_reduce_mean(flat, Purpose.STATE, replica.num_steps)
+            flat.unpack()
+
+
+def _without(tensors: Sequence[Tensor], others: Sequence[Tensor]) -> list[Tensor]:
+    excluded = set(others)
+    return [tensor for tensor in tensors if tensor not in excluded]

@@ -1,0 +1,547 @@
+"""The base of strategies in which every rank trains its own model and models are averaged from time to time."""
+
+from __future__ import annotations
+
+import math
+from abc import ABC
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+from lightning.pytorch.utilities import rank_zero_info
+from torch import Tensor
+
+from lightning_sgd._inputs.validation import (
+    Words,
+    expect,
+    expect_one_of,
+    expect_switch,
+    expect_whole,
+    warn_no_effect,
+)
+from lightning_sgd._lightning.loops import skips_backward
+from lightning_sgd._run._message import action
+from lightning_sgd._tensors.devices import upload
+from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
+from lightning_sgd.functional.distributed.local_sgd import PeriodSchedule
+from lightning_sgd.functional.distributed.lr_compensation import shortening
+from lightning_sgd.functional.distributed.outer_optimizer import (
+    MakeOptimizer,
+    OuterOptimizerName,
+    describe_outer_step,
+    due_fragments,
+    read_outer_optimizer,
+)
+from lightning_sgd.functional.distributed.quantization import Compression
+from lightning_sgd.functional.distributed.traffic import PeakBytes
+from lightning_sgd.strategies._averaging.mean_model import (
+    BufferPolicy,
+    MeanModel,
+    OptimizerStatePolicy,
+)
+from lightning_sgd.strategies._averaging.rounds import Rounds, RoundSettings, refuse_on_shards
+from lightning_sgd.strategies._averaging.user_clipping import UserClipping
+from lightning_sgd.strategies._checkpoints import contents
+from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
+from lightning_sgd.strategies._comm.fingerprints import short_hash
+from lightning_sgd.strategies._comm.finite_means import FiniteCounterparts, NonFiniteError, count
+from lightning_sgd.strategies._comm.replica_groups import Counterparts, ReplicaGroup
+from lightning_sgd.strategies._core.unwrapped import InitialWeights, StartMethod, UnwrappedStrategy
+from lightning_sgd.strategies._guards.optimizer_checks import MasterWeightCheck, SharedUpdateCheck
+from lightning_sgd.strategies._guards.reload_watch import ReloadWatch
+from lightning_sgd.strategies._guards.requirements import replica_of
+from lightning_sgd.strategies._weights.agreement import verify_trainable
+from lightning_sgd.strategies._weights.hook_edits import FollowedBuffers
+from lightning_sgd.strategies._weights.parameters import OptimizerParameters
+from lightning_sgd.strategies._weights.replica_layout import refuse_other_shards
+
+if TYPE_CHECKING:
+    from torch.distributed import ProcessGroup
+    from torch.optim import Optimizer
+
+__all__ = ["InitialWeights", "ParameterAveragingStrategy", "StartMethod"]
+
+
+class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
+    """Trains one model per replica, without a wrapper; gradients are averaged only inside a replica.
+
+    A subclass says what happens after an optimizer step (:meth:`after_step`), mostly by calling :meth:`average`. This
+    class owns the mean of the models, with buffers and optimizer state, and what each rank needs to resume.
+
+    Args:
+        buffers: What happens to buffers when models are averaged.
+        optimizer_state: What happens to each rank's optimizer state in a round.
+        **settings: Those of the base class.
+    """
+
+    common_model: MeanModel | None
+    compression: Compression | None = None
+    make_outer: MakeOptimizer | None = None
+    drift_correction = False
+    _compensates = False  # for the shortening that the rounds measure
+    _has_changed = False  # whether this step has frozen or unfrozen a layer
+    warmup_steps = 0
+    fragments = 1
+    _takes_shards = True
+
+    against_sync_batchnorm = (
+        "Forward passes are not synchronized; `buffers='average'` averages the statistics."
+    )
+
+    def __init__(
+        self, *, buffers: BufferPolicy, optimizer_state: OptimizerStatePolicy, **settings: Any
+    ) -> None:
+        super().__init__(**settings)
+        expect_one_of(buffers, BufferPolicy, "buffers", "The default is 'average'.")
+        remedy = "The default is 'keep'."
+        expect_one_of(optimizer_state, OptimizerStatePolicy, "optimizer_state", remedy)
+        self.buffer_policy, self.state_policy = buffers, optimizer_state
+        self._rounds, self._clipping = Rounds([], RoundSettings()), UserClipping()
+        self._peak_bytes = PeakBytes()
+
+    def _set_rounds(
+        self,
+        period: int | Mapping[int, int] | None,
+        outer: OuterOptimizerName | MakeOptimizer,
+        outer_lr: float | None,
+        fragments: int,
+        compression: Compression | None,
+    ) -> None:
+        self.schedule, self.make_outer = (
+            PeriodSchedule(period),
+            read_outer_optimizer(outer, outer_lr),
+        )
+        if outer_lr is not None and outer not in ("nesterov", "adam"):
+            warn_no_effect("`outer_lr` applies only to 'nesterov' and 'adam'; remove it.")
+        expect_whole(fragments, 1, "fragments", "The default is 1.")
+        if compression is not None:
+            remedy = "Omit it to send 32 bits per weight."
+            expect_one_of(compression, Compression, "compression", remedy)
+        if period is None:
+            expected, remedy = "'average' without a period", "Set a period, such as 8."
+            expect(self.make_outer is None, "outer_optimizer", expected, outer, remedy)
+            remedy = "Only rounds are compressed, not the final average. Set a period, such as 32."
+            expect(compression is None, "compression", "null without a period", compression, remedy)
+        remedy = "Raise the period, or lower the number of fragments."
+        fits = fragments == 1 or (isinstance(period, int) and fragments <= period)
+        expect(fits, "fragments", "1, or at most `period` if that is constant", fragments, remedy)
+        self.outer_lr, self.fragments, self.compression = outer_lr, fragments, compression
+        self._longest_period = max(x or math.inf for x in self.schedule.table.values()) / fragments
+
+    def _due_fragment(self, replica: OptimizerParameters) -> int | None:
+        """Return the fragment whose period has ended with this step, if any."""
+        if self.fragments == 1:
+            return 0 if self.schedule.is_due(replica.num_steps, replica.num_since) else None
+        step, period = replica.num_steps - self.warmup_steps, self.schedule.table[0]
+        return next(iter(due_fragments(step, period or 1, self.fragments)), None)
+
+    def _describe_exchange(self) -> str:
+        parts = f" in {self.fragments} fragments" if self.fragments > 1 else ""
+        return parts if self.compression is None else f"{parts} as {self.compression}"
+
+    def _describe_rounds(self) -> str:
+        (_, first), *later = table = self.schedule.table.items()
+        every = "step" if first == 1 else f"{first} steps"
+        every = ", ".join(f"{h} steps from step {k}" for k, h in table) if later else every
+        outer = "" if self.make_outer is None else f", then {describe_outer_step(self.make_outer)}"
+        return f"averaged every {every}{self._describe_exchange()}{outer}"
+
+    def _set_drift_correction(self, is_on: bool, period: object) -> None:
+        expect_switch(is_on, "drift_correction")
+        remedy = "Corrections are exchanged when models are averaged. Set a period, such as 8."
+        is_possible = period is not None or not is_on
+        expect(is_possible, "drift_correction", "false without a period", is_on, remedy)
+        self.drift_correction = is_on
+
+    def model_to_average(self, replica: OptimizerParameters) -> Sequence[Tensor] | None:
+        """Return this rank's model as it enters the common model; ``None`` for the parameters themselves."""
+        return None
+
+    @property
+    def replicas(self) -> list[OptimizerParameters]:
+        """What this rank trains, one per optimizer; empty outside of training."""
+        return [] if self.common_model is None else self.common_model.replicas
+
+    def average(self, replica: OptimizerParameters, *, measure: bool = False) -> Tensor | None:
+        """Continue on all ranks from the mean of their weights."""
+        assert self.common_model is not None
+        return self.common_model.average(replica, measure=measure)
+
+    def describe_alone(self) -> str:
+        """Say nothing: the mean of one model is that model."""
+        return ""
+
+    def make_common_model(self) -> MeanModel:
+        """Create the mean of the models, and with it the replicas."""
+        return MeanModel(
+            self.exchange,
+            self.optimizers,
+            list(self._module.parameters()),
+            FollowedBuffers(self._module),
+            self.model_to_average,
+            self.buffer_policy,
+            self.state_policy,
+        )
+
+    @property
+    def _needs_peers(self) -> bool:
+        return super()._needs_peers or self.compression is not None or self.drift_correction
+
+    def _make_peers(self, group: ProcessGroup, inside: ReplicaGroup | None) -> Counterparts:
+        return FiniteCounterparts(
+            self._timeout,
+            group=group,
+            inside=inside,
+            is_sharded=self._layout.is_sharded,
+            in_background=self.in_background,
+            device=self.root_device,
+        )
+
+    @property
+    def _peers(self) -> Collectives | None:
+        """What connects the replicas; ``None`` if there is only one."""
+        return None if self.exchange is None or self.num_replicas == 1 else self.exchange.peers
+
+    def _round_settings(self) -> RoundSettings:
+        return RoundSettings(
+            peers=self._peers,
+            shards=self._layout.inside if self._layout.is_sharded else None,
+            make_outer=self.make_outer,
+            num_fragments=self.fragments,
+            compression=self.compression,
+            drift_correction=self.drift_correction,
+            in_background=self.in_background,
+            start_sums=self.exchange.start_sums
+            if self.exchange and self._is_compensating
+            else None,
+            module=self._module if self.is_global_zero else None,
+        )
+
+    def _make_rounds(self) -> Rounds:
+        """Create the rounds of this rank; by default only their drift corrections."""
+        return Rounds(self.replicas, self._round_settings(), None)
+
+    def _distance_metric(self, key: str, parts: Collection[Tensor | None]) -> dict[str, float]:
+        """Combine norms into that of the replica, if all were measured; its ranks call this together."""
+        norms = [float(part) for part in parts if part is not None]
+        if not parts or len(norms) < len(parts):
+            return {}
+        norm = math.hypot(*norms)
+        if self._layout.inside is not None and self._layout.is_sharded:
+            norm = math.sqrt(self._layout.inside.add_up(norm**2, self.num_replica_steps))
+        return {key: norm}
+
+    @property
+    def _replaces_all_reduce(self) -> bool:
+        if self._layout.inside is not None and not self._layout.is_sharded:
+            return True
+        return self.num_replicas > 1 and any(r.num_steps < self.warmup_steps for r in self.replicas)
+
+    def training_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Return the loss; parameters that several optimizers hold are averaged after all steps of the batch."""
+        self._rounds.is_in_batch = True
+        output = super().training_step(*args, **kwargs)
+        self._rounds.is_in_batch = False
+        if self._rounds.is_joint_due:
+            self._before_round(samples=True)
+            self._rounds.synchronize_joint()
+            self._note_step()
+            self._peak_bytes.end_step(self.traffic)
+        return output
+
+    def before_step(self, replica: OptimizerParameters) -> None:
+        """Average the gradients inside the replica, unless FSDP2 has; during the warm-up, also between replicas.
+
+        After the warm-up, correct them for drift.
+        """
+        self._peak_bytes.begin_step(self.traffic)
+        limit = self._clipping.take(replica)
+        if self._layout.inside is not None and not self._layout.is_sharded:
+            average_inside(self._layout.inside, replica)
+        if replica.num_steps < self.warmup_steps and self._peers is not None:
+            average_gradients(self._peers, replica)
+        elif self._rounds.corrections:
+            self._rounds.corrections[replica.index].apply(self._trainer, limit)
+        if limit is not None:
+            self.precision_plugin.clip_gradients(replica.optimizer, *limit)
+
+    @property
+    def _needs_equal_start(self) -> bool:
+        """Whether the method assumes equal initial weights; plain averaging does not."""
+        has_origin = (
+            self.make_outer is not None or self.compression is not None or self._compensates
+        )
+        return has_origin or self.warmup_steps > 0 or self._replica_size > 1
+
+    def _is_empty_step(self, replica: OptimizerParameters) -> bool:
+        """Tell whether no rank has a gradient, unless training never had any; only ranks without one wait."""
+        if skips_backward(self._trainer):
+            return True
+        has_gradients = any(param.grad is not None for param in replica.listed)
+        replica.had_gradients |= has_gradients
+        is_empty = replica.had_gradients and not has_gradients
+        if self.common_model is None or (roll_call := self.common_model.roll_call) is None:
+            return is_empty and self.exchange is None
+        if not is_empty:
+            roll_call.pass_step(is_quiet=True)
+        return is_empty and not roll_call.find_absent()
+
+    def _after_empty_step(self, replica: OptimizerParameters) -> None:
+        """Expect different weights, since such a step follows the loading of each rank's own average."""
+        replica.is_shared = False
+
+    def on_train_start(self) -> None:
+        """Say if a further ``fit`` starts the method anew, and write the start message."""
+        trainer, has_outer = self._trainer, self.make_outer is not None
+        if (
+            has_outer
+            and trainer.global_step
+            and not trainer.ckpt_path
+            and not self.num_replica_steps
+        ):
+            rank_zero_info(
+                f"{type(self).__name__}: a further `fit` resets the outer optimizer, like the inner one. Pass "
+                "`ckpt_path` to resume exactly."
+            )
+        super().on_train_start()
+
+    @property
+    def _overwrites_weights(self) -> bool:
+        return self.num_replicas > 1
+
+    @property
+    def _combines_state(self) -> bool:
+        """Whether a round does to the optimizer state what it does to the weights."""
+        return False
+
+    def begin(self) -> None:
+        """Reset everything for a new run."""
+        super().begin()
+        if self._layout.is_sharded:
+            refuse_on_shards(self.make_outer)
+        self._rounds, self._peak_bytes = self._make_rounds(), PeakBytes()
+        if self._rounds.corrections:
+            self._clipping.attach(self._trainer, self.replicas, self.warmup_steps)
+
+    def take_over(self, replica: OptimizerParameters) -> None:
+        """Watch the first steps of an optimizer for master weights, and for updates that it sends to other ranks."""
+        name = type(self).__name__
+        if self._overwrites_weights and self.is_global_zero:
+            replica.on_step.append(MasterWeightCheck(name, combines_state=self._combines_state))
+        if self.exchange is not None and self.num_replicas > 1:
+            replica.on_step.append(
+                SharedUpdateCheck(name, self.exchange, replica, self.warmup_steps).compare
+            )
+
+    @property
+    def _has_state(self) -> bool:
+        """Whether a single replica keeps something that belongs to its earlier weights."""
+        return self._rounds.has_state
+
+    def make_reload_watch(self) -> ReloadWatch | None:
+        """Watch the weights, unless a single replica trains as it would without this strategy."""
+        assert self.common_model is not None
+        if self.num_replicas == 1 and not self._has_state:
+            return None
+        ranks = self.exchange, self.common_model.roll_call
+        first = self.warmup_steps if self._distorts_edits else math.inf
+        return ReloadWatch(self._module, self.replicas, *ranks, warns_after=first)
+
+    @property
+    def _distorts_edits(self) -> bool:
+        """Whether an edit of all replicas leads to other weights than it has written."""
+        return self.make_outer is not None or any(each.is_delayed for each in self._rounds)
+
+    @property
+    def _has_gradient_state(self) -> bool:
+        return bool(self._rounds.corrections)
+
+    def uses_earlier_weights(self, replica: OptimizerParameters) -> bool:
+        """Tell whether this step ends a round that has an origin or a drift correction."""
+        return self._rounds.has_state and self._due_fragment(replica) is not None
+
+    def restart(self, reloaded: list[Tensor]) -> None:
+        """Start the rounds anew from the reloaded weights, or from their mean if the ranks have loaded their own."""
+        exchange = self.exchange
+        differ = exchange is not None and bool(exchange.differing(reloaded, self.num_replica_steps))
+        self._rounds.restart(set(reloaded), differ and not self._rounds.settings.is_elastic)
+        for replica in self.replicas:
+            replica.is_shared &= not differ
+
+    def teardown(self) -> None:
+        """Free the buffers, and restore the methods of the precision plugin."""
+        self._clipping.detach()
+        super().teardown()
+
+    def _update_replica(self, replica: OptimizerParameters) -> None:
+        """Follow frozen and unfrozen layers, and check that all ranks do: rounds need equally long buffers."""
+        before = replica.tensors
+        replica.update()
+        self._has_changed = replica.tensors is not before
+        if self._layout.is_sharded and replica.tensors is not before:
+            refuse_other_shards(self._module, self._layout.mesh, type(self).__name__)
+        if self.common_model is None or (roll_call := self.common_model.roll_call) is None:
+            return
+        if replica.tensors is before:
+            roll_call.pass_step()
+            return
+        absent = roll_call.find_absent()
+        got = Words(
+            f"a change on rank {self.global_rank} after step {replica.num_steps}, but none on ranks {absent}"
+        )
+        remedy = "Freeze and unfreeze layers on all ranks in the same step."
+        expect(not absent, "requires_grad", "the same on all ranks", got, remedy)
+        verify_trainable(self.exchange, self._module, replica.tensors)
+        self.common_model.settle(replica, before, self._module)
+
+    def _begin_origins(self, replica: OptimizerParameters, new: list[Tensor]) -> None:
+        """Give all ranks the same origin, also of parameters that each has initialized or perturbed by itself."""
+        is_equal = not (self._has_changed or self._has_step_hooks)
+        is_equal = not new or (is_equal and {*self._module.parameters()}.issuperset(new))
+        if not is_equal and self.exchange is not None and self._peers is not None:
+            mine = short_hash(str(self.exchange.checksums(new)).encode())
+            is_equal, _ = self.exchange.meet(Purpose.STATE, replica.num_steps, mine)
+        self._rounds.begin_step(replica, may_differ=not is_equal)
+
+    # Compensation of the learning rate.
+
+    def _set_lr_compensation(self, is_on: bool, *, has_outer: bool) -> None:
+        expect_switch(is_on, "lr_compensation")
+        if is_on and has_outer:
+            warn_no_effect(
+                "`lr_compensation` has no effect with an outer optimizer, which does not reduce the effective "
+                "learning rate."
+            )
+        self.lr_compensation = self._compensates = is_on and not has_outer
+
+    @property
+    def _is_compensating(self) -> bool:
+        return self._compensates and self.num_replicas > 1
+
+    def _lr_factor(self, replica: OptimizerParameters) -> float:
+        # A checkpoint may be of more replicas.
+        return min(self._rounds.meter_of(replica).factor, math.sqrt(self.num_replicas))
+
+    def before_update(self, optimizer: Optimizer) -> None:
+        """Let the origins follow the parameters, and scale the learning rate for this update."""
+        replica = replica_of(optimizer, self.replicas)
+        if replica.num_steps >= self.warmup_steps:
+            self._begin_origins(replica, self._rounds.without_origin(replica))
+        super().before_update(optimizer)
+        if self._is_compensating:
+            replica.scaled_step.scale(self._lr_factor(replica), replica.scaled_step.kinds())
+
+    def _describe_compensation(self) -> str:
+        if not self._is_compensating:
+            return ""
+        decisions = dict.fromkeys(replica.scaled_step.describe() for replica in self.replicas)
+        return f"learning rate {', '.join(decisions)}; "
+
+    def _introduction(self) -> str:
+        # First, because a long start message is cut.
+        return self._describe_compensation() + super()._introduction()
+
+    def _compensation_metrics(self) -> dict[str, float]:
+        if not self._is_compensating:
+            return {}
+        factors = [self._lr_factor(each) for each in self.replicas if each.scaled_step.normalizes()]
+        return {"comm/lr_factor": max(factors, default=1.0)}
+
+    def _advise_compensation(self) -> str:
+        """Give the factor for the closing message, if the compensation is off and would have mattered."""
+        for each in () if self._compensates or not self.is_global_zero else self._rounds:
+            factor, step = (
+                shortening(each.meter.read(), self.num_replicas),
+                each.replica.scaled_step,
+            )
+            # Nobody has asked to run a foreign optimizer, which may communicate or have other side effects.
+            is_safe = type(step.optimizer).__module__.startswith(("torch.optim.", "lightning_sgd."))
+            if factor and factor >= 1.2 and is_safe and step.normalizes(warns=False):
+                found = f" Averaging shortened the steps by about {factor:.1f}×"
+                return action(f"{found}: with DDP's learning rate, try `lr_compensation=True`.")
+        return ""
+
+    def _conclusion(self) -> str:
+        return super()._conclusion() + self._advise_compensation()
+
+    # Checkpoints.
+
+    @property
+    def _saved_copies(self) -> tuple[int, int]:
+        return self.num_replicas, 2 * self.num_replicas * self.drift_correction
+
+    def average_over_ranks(
+        self, state: Mapping[str, Any], exchange: Collectives
+    ) -> Mapping[str, Any]:
+        """Combine the tensors of a state dictionary over the ranks."""
+        return contents.mean_over_ranks(state, exchange, self.num_replica_steps)
+
+    def start_from_common(self) -> None:
+        """Start every rank from the mean."""
+        for replica in self.replicas:
+            replica.share()
+
+    def start_without_state(self) -> None:
+        """Average the weights, since the rounds have no origin."""
+        for replica in self.replicas:
+            self.average(replica)
+
+
+def describe_warm_up(num_steps: int) -> str:
+    """Describe the warm-up, at the beginning of the start message.
+
+    Example:
+        >>> describe_warm_up(5) + "averaged every step", describe_warm_up(0)
+        ('exchanged as gradients for 5 steps, then averaged every step', '')
+    """
+    return f"exchanged as gradients for {num_steps} steps, then " if num_steps else ""
+
+
+@torch.no_grad()
+def average_inside(inside: ReplicaGroup, replica: OptimizerParameters) -> None:
+    """Average the gradients of a replica's ranks, as DDP does with ``find_unused_parameters``."""
+    params, step = replica.tensors, replica.num_steps
+    remedy = "Set sparse=False in the embedding, or ranks_per_replica=1."
+    dense = not any(p.grad is not None and p.grad.is_sparse for p in params)
+    expect(dense, "gradients", "dense inside a replica", Words("a sparse one"), remedy)
+    used = inside.any_of([param.grad is not None for param in params], step)
+    for param, is_used in zip(params, used, strict=True):
+        if is_used and param.grad is None:
+            param.grad = torch.zeros_like(param)
+    inside.mean_([p.grad for p in params if p.grad is not None], Purpose.GRADIENTS, step)
+
+
+@torch.no_grad()
+def average_gradients(exchange: Collectives, replica: OptimizerParameters) -> None:
+    """Average the gradients of all replicas, as DDP does, during the warm-up.
+
+    A missing gradient counts as zero, unless it is missing on all ranks; then it stays missing.
+    """
+    params = replica.tensors
+    if not params:
+        return
+    remedy = "Set sparse=False in the embedding, or warmup_steps=0."
+    dense = not any(p.grad is not None and p.grad.is_sparse for p in params)
+    expect(dense, "gradients", "dense during the warm-up", Words("a sparse one"), remedy)
+    used = upload(torch.tensor([float(p.grad is not None) for p in params]), params[0].device)
+    gradients = [torch.zeros_like(p) if p.grad is None else p.grad for p in params]
+    flat = FlatBuffers([*gradients, used])
+    flat.pack()
+    try:
+        exchange.all_reduce_mean(flat, Purpose.GRADIENTS, replica.num_steps)
+    except NonFiniteError as error:  # a GradScaler or a hook may still discard these gradients
+        replica.flat.pack()
+        replica.on_step.append(partial(_undo_unless_finite, error))
+    flat.unpack()
+    if any(p.grad is None for p in params):
+        for param, gradient, share in zip(params, gradients, used.tolist(), strict=True):
+            param.grad = gradient if share else None
+
+
+def _undo_unless_finite(error: NonFiniteError, replica: OptimizerParameters) -> None:
+    replica.on_step.pop()
+    flat = replica.flat
+    if count(flat.tensors, [torch.isfinite]) != count(flat.views, [torch.isfinite]):
+        flat.unpack()
+        raise error

@@ -1,0 +1,479 @@
+"""The rounds in which replicas average their weights: origin, fragments, error feedback and outer step."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from functools import partial
+from itertools import chain
+from typing import Any, cast
+
+import torch
+from lightning.pytorch.utilities import rank_zero_warn
+from torch import Tensor, nn
+
+from lightning_sgd._inputs.validation import Words, expect
+from lightning_sgd._tensors.devices import to_host
+from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, elements, same_tensors
+from lightning_sgd.functional.distributed.outer_optimizer import (
+    MakeOptimizer,
+    OuterOptimizer,
+    fragment_of,
+)
+from lightning_sgd.functional.distributed.quantization import (
+    FORMATS,
+    Compression,
+    ErrorFeedback,
+    rotate,
+)
+from lightning_sgd.strategies._averaging.drift_correction import DriftCorrection
+from lightning_sgd.strategies._averaging.round_means import (
+    Mean,
+    PackedMean,
+    PackedPeers,
+    Peers,
+    carry_feedback,
+    forget_feedback,
+    places_of,
+)
+from lightning_sgd.strategies._averaging.shortening_meter import ShorteningMeter, StartSums
+from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
+from lightning_sgd.strategies._comm.replica_groups import Counterparts
+from lightning_sgd.strategies._guards.few_bits_check import FewBitsCheck
+from lightning_sgd.strategies._guards.requirements import is_elementwise
+from lightning_sgd.strategies._weights.parameters import OptimizerParameters
+
+
+@dataclass(frozen=True, kw_only=True)
+class RoundSettings:
+    """What all rounds of a rank have in common.
+
+    Attributes:
+        peers: Connects the replicas; ``None`` for a single one, whose model is the mean.
+        shards: Connects the ranks of this replica, if it is sharded.
+        make_outer: Builds the outer optimizer; ``None`` for an average.
+        is_elastic: Whether peers are connected only in a round, and need the origin to recover.
+        in_background: Whether training continues during an exchange.
+        start_sums: Shares the measurements for the compensation of the learning rate; ``None`` without it.
+        module: Names the parameters in warnings; ``None`` on ranks that give none.
+    """
+
+    peers: Peers | None = None
+    shards: Collectives | None = None
+    make_outer: MakeOptimizer | None = None
+    num_fragments: int = 1
+    compression: Compression | None = None
+    drift_correction: bool = False
+    is_elastic: bool = False
+    in_background: bool = False
+    start_sums: StartSums | None = None
+    module: nn.Module | None = None
+
+
+class Round:
+    """Averages some parameters over the replicas, one fragment at a time.
+
+    Attributes:
+        tensors: The trainable parameters that this round averages.
+        origin: The shared weights at which the round began, and the outer optimizer; ``None`` if they are not needed.
+        feedback: The rounding errors of each fragment; empty unless its exchange is compressed.
+        meter: Measures by how much a plain average shortens the displacement.
+    """
+
+    is_delayed = False
+    """Whether a mean is used at the boundary after the one at which its exchange starts."""
+
+    def __init__(self, replica: OptimizerParameters, settings: RoundSettings) -> None:
+        self.replica, self.settings, self.num_fragments = replica, settings, settings.num_fragments
+        peers, compression, make = settings.peers, settings.compression, settings.make_outer
+        self.feedback: list[ErrorFeedback] = []
+        if compression is not None and peers is not None:
+            self.feedback = [ErrorFeedback(FORMATS[compression]) for _ in range(self.num_fragments)]
+        self._uses_origin = make is not None or bool(self.feedback) or self.is_delayed
+        self.origin: OuterOptimizer | None = None
+        if self._uses_origin or settings.is_elastic or settings.start_sums:
+            self.origin = OuterOptimizer(make, self.num_fragments)
+        self.tensors, self.meter = replica.tensors, ShorteningMeter(settings.start_sums)
+        self._moved: dict[int, Tensor | None] = {}
+        self._began_finite: bool | None = None
+        self._check: FewBitsCheck | None = None
+        if settings.module is not None and any(x.wire.is_rotated for x in self.feedback):
+            self._check = FewBitsCheck(settings.module, str(compression))
+            self._check.follow(self.tensors)
+
+    @property
+    def _is_finite(self) -> bool:
+        """Whether the weights are known to be finite; nothing checks the means of a single replica."""
+        peers = self.settings.peers
+        return bool(self._began_finite) and peers is not None and peers.means_are_finite
+
+    def distances(self) -> list[Tensor | None]:
+        """Return each fragment's distance from the origin at its last boundary; ``None`` if it was not measured."""
+        return list(self._moved.values())
+
+    def begin_step(self, may_differ: bool = False) -> None:
+        """Let the origin follow the parameters; new ones begin at their values, or their mean if these may differ."""
+        if self.origin is None:
+            return
+        before = list(self.origin.weights)
+        changed = [] if same_tensors(before, self.tensors) else range(len(self.feedback))
+        places = [places_of(before, self.origin.flats[fragment]) for fragment in changed]
+        new = self.origin.include(self.tensors)
+        self.origin.retain(self.tensors)
+        for fragment, old in enumerate(places):
+            self._carry_feedback(fragment, old)
+        if new and may_differ and self.settings.peers is not None:
+            flat = FlatBuffers(new)
+            flat.pack()
+            self.settings.peers.all_reduce_mean(flat, Purpose.ROUND, self.replica.num_steps)
+            flat.unpack()
+        if new or self._began_finite is None:
+            # Also the parameters, which may have gained an infinity since the round of a checkpoint began.
+            held = chain(map(elements, self.tensors), *(flat.buffers for flat in self.origin.flats))
+            sums = to_host([x.detach().sum(dtype=torch.float32) for x in held])
+            self._began_finite = all(x.isfinite() for x in sums)
+
+    def follow(self, tensors: list[Tensor]) -> None:
+        """Average other parameters from now on; origin and error feedback follow them in :meth:`begin_step`."""
+        self.wait()
+        self.tensors, self.meter.last_mean = tensors, None
+        if self._check is not None:
+            self._check.follow(tensors)
+
+    def restart(self, reloaded: Set[Tensor], may_differ: bool) -> None:
+        """Begin anew at the present values of some parameters."""
+        self.wait()
+        tensors, self.meter.last_mean = self.tensors, None
+        kept = [tensor for tensor in tensors if tensor not in reloaded]
+        if self.origin is None or not self.origin.weights or len(kept) == len(tensors):
+            return
+        # Errors that can stay in their blocks do, so that the others round as without the restart.
+        stay = kept and same_tensors(list(self.origin.weights), tensors)
+        held = {x: x.residuals for x in self.feedback if stay and x.alignment == x.wire.alignment}
+        for each in held:
+            each.residuals = {}
+        for chosen in kept, tensors:
+            self.follow(chosen)
+            self.begin_step(may_differ)
+        for each, flat in zip(self.feedback, self.origin.flats, strict=False):
+            each.residuals, peers = held.get(each, each.residuals), self.settings.peers
+            forget_feedback(cast("PackedPeers", peers), each, places_of(tensors, flat), reloaded)
+
+    def _carry_feedback(self, fragment: int, before: list[dict[Tensor, int]]) -> None:
+        assert self.origin is not None
+        peers, step = cast("PackedPeers", self.settings.peers), self.replica.num_steps
+        after = places_of(self.tensors, self.origin.flats[fragment])
+        carry_feedback(peers, self.feedback[fragment], before, after, step)
+
+    def reset_feedback(self) -> None:
+        """Drop the rounding errors of the compression."""
+        for each in self.feedback:
+            each.residuals = {}
+
+    def synchronize(self, fragment: int) -> None:
+        """At a boundary: continue on all ranks from the new shared weights of a fragment."""
+        self.stage(fragment)()
+
+    def stage(self, fragment: int) -> Callable[[], None]:
+        """Average a fragment, and return what commits the mean. Until then, only the error feedback has changed."""
+        self._start_meter()
+        flat = self._buffers(fragment)
+        flat.pack()
+        mean = self._start(flat, fragment)
+        mean.wait()
+
+        def commit() -> None:
+            if self.origin is None:
+                flat.unpack()
+                return
+            with self._measuring(self.tensors, self._parts(self.tensors, fragment), fragment):
+                self._move_origin(self.tensors, mean, fragment)
+            self.origin.flats[fragment].unpack(flat.tensors)
+
+        return commit
+
+    def wait(self) -> None:
+        """Wait for the exchanges in the background; the parameters stay as they are."""
+
+    def _start_meter(self) -> None:
+        if self.settings.make_outer is None and self.settings.peers is not None:
+            self.meter.start(self.replica.num_steps)
+
+    def _measuring(
+        self, tensors: Sequence[Tensor], own: Sequence[Tensor], fragment: int
+    ) -> AbstractContextManager[None]:
+        if self.origin is None or not self.meter.is_measuring:
+            return nullcontext()
+        return self.meter.committing(tensors, own, self.origin.fragment(tensors, fragment))
+
+    def _parts(self, tensors: Sequence[Tensor], fragment: int) -> list[Tensor]:
+        # Views are made anew each time: user code may have given a parameter another storage.
+        count = self.num_fragments
+        return [x if count == 1 else fragment_of(x, fragment, count) for x in tensors]
+
+    def _buffers(self, fragment: int) -> FlatBuffers:
+        """Return buffers for a fragment: those of the evaluation if they fit."""
+        parts = self._parts(self.tensors, fragment)
+        is_whole = same_tensors(parts, self.replica.tensors)
+        return self.replica.flat if is_whole else FlatBuffers(parts)
+
+    def _start(self, flat: FlatBuffers, fragment: int, keeps: bool = False) -> Mean:
+        """Start averaging packed weights, whose place the mean takes unless it ``keeps`` them."""
+        peers, step = self.settings.peers, self.replica.num_steps
+        if self.feedback and self.origin is not None:
+            peers, feedback = cast("PackedPeers", peers), self.feedback[fragment]
+            origin = self.origin.flats[fragment]
+            if feedback.alignment != feedback.wire.alignment:
+                self._carry_feedback(fragment, places_of(self.tensors, origin))
+            flags = {"is_delayed": self.is_delayed, "is_finite": self._is_finite, "keeps": keeps}
+            shards, on_host = self.settings.shards, None
+            if self._check is not None and fragment == 0:  # which has a part of every parameter
+                lr = self.replica.optimizer.param_groups[0].get("lr")
+                on_host = self._check.sample(flat, origin, lr), self._check.judge
+            return PackedMean(
+                peers, feedback, flat, origin, step, shards=shards, on_host=on_host, **flags
+            )
+        flat = flat.clone() if keeps else flat
+        if self.is_delayed and isinstance(peers, Collectives):
+            return Mean(flat, partial(peers.wait_mean, peers.all_reduce_mean_async(flat, step)))
+        if peers is not None:
+            peers.all_reduce_mean(flat, Purpose.ROUND, step)
+        return Mean(flat)
+
+    def _move_origin(self, tensors: Sequence[Tensor], mean: Mean, fragment: int) -> None:
+        origin = self.origin
+        assert origin is not None
+        # An origin that the round uses keeps what parameters of 16 bits cannot hold.
+        is_rounded = self._uses_origin and any(x.dtype.to_real().itemsize < 4 for x in tensors)
+        is_rounded &= not mean.is_offset
+        if origin.make is None and not is_rounded and same_tensors(tensors, list(origin.weights)):
+            mean.write(origin.flats[fragment])
+        else:
+            origin.move(tensors, mean.read().views, fragment, is_finite=self._is_finite)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what is the same on all ranks: the origin, and the state of the outer optimizer."""
+        return {} if self.origin is None else self.origin.state_dict()
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> bool:
+        """Restore :meth:`state_dict`, and tell whether all of it could be used."""
+        self._began_finite = None
+        return self.origin is None or self.origin.load_state_dict(self.tensors, state)
+
+    def own_states(self) -> list[Any]:
+        """Return what this rank keeps between two boundaries; equally many entries in every round."""
+        return []
+
+    def load_own_states(self, states: Iterator[Any]) -> None:
+        """Take and restore the entries of :meth:`own_states`, after the rest; all ranks call this together."""
+
+
+class Rounds:
+    """The rounds and drift corrections of a rank, one of each per optimizer.
+
+    A parameter belongs to one round. Those that several optimizers hold have a joint one, which is due whenever one of
+    theirs is. It waits for the end of the batch, so that it follows the steps of all of them.
+
+    Args:
+        kind: The class of the rounds; ``None`` for a method that averages by itself.
+
+    Attributes:
+        is_in_batch: Whether :meth:`synchronize_joint` will be called at the end of the batch.
+    """
+
+    def __init__(
+        self,
+        replicas: Sequence[OptimizerParameters],
+        settings: RoundSettings,
+        kind: Callable[[OptimizerParameters, RoundSettings], Round] | None = Round,
+    ) -> None:
+        self.replicas, self.settings, self.is_in_batch = replicas, settings, False
+        self._own: list[Round] = []
+        self._joint: Round | None = None
+        self._is_split = False  # until the first step, as in checkpoints without a joint round
+        self._due: dict[OptimizerParameters, int] = {}  # fragments of the joint round
+        if kind is not None:
+            self._own = [kind(replica, settings) for replica in replicas]
+            if len(replicas) > 1:
+                self._joint = kind(replicas[0], settings)
+                self._joint.tensors = []
+            for replica in replicas:
+                replica.on_change.append(self._assign)
+        self.corrections = [
+            DriftCorrection(peers, replica)
+            for replica in replicas
+            if settings.drift_correction and isinstance(peers := settings.peers, Counterparts)
+        ]
+
+    def __iter__(self) -> Iterator[Round]:
+        yield from self._own
+        if self._joint is not None and self._joint.tensors:
+            yield self._joint
+
+    def __getitem__(self, index: int) -> Round:
+        return self._own[index]
+
+    def _assign(self, *_: object) -> None:
+        """Give each trainable parameter to its round."""
+        wanted = {each: each.replica.tensors for each in self._own}
+        if self._joint is not None:
+            counts = Counter(chain(*wanted.values()) if self._is_split else ())
+            wanted = {each: [x for x in held if counts[x] < 2] for each, held in wanted.items()}
+            wanted[self._joint] = [x for x, count in counts.items() if count > 1]
+        for each, tensors in wanted.items():
+            if not same_tensors(tensors, each.tensors):
+                each.follow(tensors)
+
+    def has_joint(self, replica: OptimizerParameters) -> bool:
+        """Tell whether the joint round has some of an optimizer's parameters."""
+        return len(self._own[replica.index].tensors) < len(replica.tensors)
+
+    def meter_of(self, replica: OptimizerParameters) -> ShorteningMeter:
+        """Return the meter of an optimizer's own round, or of the joint one if that has all of its parameters."""
+        own = self._own[replica.index]
+        return (own if own.tensors else self._joint or own).meter
+
+    def without_origin(self, replica: OptimizerParameters) -> list[Tensor]:
+        """Return the parameters that lack the origin that their round needs."""
+        mine = (x for x in self if x.replica is replica or x is self._joint)
+        pairs = [(each.tensors, each.origin.weights) for each in mine if each.origin is not None]
+        return [x for a, b in pairs if not same_tensors(a, list(b)) for x in a if x not in b]
+
+    def begin_step(self, replica: OptimizerParameters, *, may_differ: bool = False) -> None:
+        """Let the origins follow the parameters, before each step after the warm-up."""
+        if not self._is_split:
+            self._is_split = True
+            self._assign()
+        for each in self._own:
+            if each.replica is replica or (each.origin is not None and each.origin.weights):
+                # A checkpoint of plain averages, written between two of them, has other weights for every rank.
+                blocks = not (each.is_delayed or self.settings.is_elastic)
+                each.begin_step(may_differ or (blocks and not each.replica.is_shared))
+        if self._joint is not None:
+            self._joint.begin_step(may_differ or not all(each.is_shared for each in self.replicas))
+
+    def restart(self, reloaded: Set[Tensor], may_differ: bool) -> None:
+        """Begin anew at the present values of some parameters; all ranks call this together."""
+        for each in self:
+            each.restart(reloaded, may_differ)
+        for replica in self.replicas:
+            replica.restart(reloaded)
+        for correction in self.corrections:
+            correction.restart(reloaded)
+
+    @property
+    def has_state(self) -> bool:
+        """Whether a boundary depends on more than the present weights."""
+        return bool(self.corrections) or any(each.origin is not None for each in self)
+
+    def synchronize(self, replica: OptimizerParameters, fragment: int) -> None:
+        """Act at a boundary of an optimizer; all ranks call this together."""
+        if not self._own:
+            return
+        self._own[replica.index].synchronize(fragment)
+        if self.has_joint(replica):
+            if replica in self._due:  # a batch may have any number of steps
+                self.synchronize_joint()
+            self._due[replica] = fragment
+            if not self.is_in_batch:
+                self.synchronize_joint()
+
+    @property
+    def is_joint_due(self) -> bool:
+        """Whether the joint round is waiting for the end of the batch."""
+        return bool(self._due)
+
+    def synchronize_joint(self) -> None:
+        """Run the joint round if it is due; all ranks call this together."""
+        due, self._due = self._due, {}
+        for fragment in sorted(set(due.values())):
+            assert self._joint is not None
+            self._joint.synchronize(fragment)
+
+    def update_correction(self, replica: OptimizerParameters) -> None:
+        """Exchange the control variates at the end of a period; all ranks call this together."""
+        if self.corrections:
+            self.corrections[replica.index].update()
+
+    def wait(self) -> None:
+        """Wait for the exchanges in the background."""
+        for each in self:
+            each.wait()
+
+    def origin_of(self, tensors: Sequence[Tensor]) -> list[Tensor] | None:
+        """Return the shared weights of parameters, or their values if they have none; ``None`` before any step."""
+        origins = [each.origin for each in self if each.origin is not None and each.origin.weights]
+        owners = {tensor: origin for origin in origins for tensor in origin.weights}
+        if owners.keys().isdisjoint(tensors):
+            return None
+        return [owners.get(tensor, origins[0]).whole([tensor])[0] for tensor in tensors]
+
+    def shared_state(self, key: str | None) -> dict[str, Any]:
+        """Return the factors on the learning rates, and under a key, if any, the origins and outer optimizers."""
+        state: dict[str, Any] = {} if key is None else {key: [each.state_dict() for each in self]}
+        if self.settings.start_sums:
+            state["lr_factors"] = [[each.meter.factor, each.meter.next_factor] for each in self]
+        return state | ({"has_joint_round": True} if self._joint in list(self) else {})
+
+    def load_shared_state(self, state: Mapping[str, Any], key: str | None) -> None:
+        """Restore :meth:`shared_state`, and warn if the outer optimizers start from zero."""
+        self._is_split = state.get("has_joint_round", False)
+        self._assign()
+        factors = iter(state.get("lr_factors", ()))
+        for each in self:
+            each.meter.reset(*next(factors, ()))
+        for each, saved in zip(self, state.get(key or "", []), strict=False):
+            if not each.load_state_dict(saved):
+                rank_zero_warn(
+                    "The checkpoint was saved with another outer optimizer or number of fragments: momentum starts "
+                    "from zero."
+                )
+
+    def own_state(self, key: str | None = None) -> dict[str, Any]:
+        """Return this rank's error feedback and control variates, and under a key what its rounds keep."""
+        state: dict[str, Any] = {}
+        if key is not None:
+            state[key] = [entry for each in self for entry in each.own_states()]
+        if self.settings.compression is not None:
+            state["residuals"] = [dict(x.residuals) for each in self for x in each.feedback]
+            state["alignments"] = [x.alignment for each in self for x in each.feedback]
+            if FORMATS[self.settings.compression].is_rotated:
+                state["is_rotated"] = True
+        if self.settings.start_sums:
+            state["lr_sums"] = [each.meter.read() for each in self]
+        if self.corrections:
+            state["drift_correction"] = [each.state_dict() for each in self.corrections]
+        return state
+
+    def load_own_state(self, state: Mapping[str, Any], key: str | None = None) -> None:
+        """Restore :meth:`own_state`; all ranks call this together."""
+        entries = iter(state.get(key or "", ()))
+        for each in self:
+            each.load_own_states(entries)
+        feedback, saved = [x for each in self for x in each.feedback], state.get("residuals", [])
+        if len(saved) == len(feedback):  # else of other fragments
+            alignments = iter(state.get("alignments", ()))
+            for errors, residuals in zip(feedback, saved, strict=True):
+                errors.alignment = next(alignments, 1)
+                is_same = errors.wire.is_rotated == state.get("is_rotated", False)
+                errors.residuals = {
+                    k: x.clone() if is_same else rotate(x) for k, x in residuals.items()
+                }
+        for each, (own, with_mean, *old) in zip(self, state.get("lr_sums", ()), strict=False):
+            # The quantizers of 0.5.0 were biased, and it measured their gain.
+            gain = min(max(old[1] / old[0], 0.5), 1.0) if old and old[0] else 1.0
+            each.meter.sums = [gain**2 * own, with_mean]
+        saved = state.get("drift_correction", [{}] * len(self.corrections))
+        for correction, variates in zip(self.corrections, saved, strict=False):
+            correction.load_state_dict(variates)
+
+
+def refuse_on_shards(make: MakeOptimizer | None) -> None:
+    """Raise unless the outer optimizer gives the same result on shards as on full tensors."""
+    if make is not None:
+        optimizer = make([torch.zeros(1, requires_grad=True)])
+        remedy = "It sees only this rank's shards. Use 'nesterov', 'adam' or another of torch's elementwise optimizers."
+        got = Words(type(optimizer).__name__)
+        expect(is_elementwise(optimizer), "outer_optimizer", "elementwise under FSDP2", got, remedy)

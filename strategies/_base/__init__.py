@@ -1,1 +1,0 @@
-"""The base classes of the strategies: replicas, common model, checkpoints."""

@@ -1,1 +1,0 @@
-"""Raise the learning rate by as much as averaging shortens the step."""

@@ -1,1 +1,0 @@
-"""Notice that user code has loaded weights. Any other edit counts as part of a round's displacement."""

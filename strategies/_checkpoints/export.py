@@ -1,0 +1,97 @@
+"""Turn a checkpoint of several ranks into an ordinary Lightning checkpoint."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from pathlib import Path
+from typing import Any
+
+import torch
+from lightning.fabric.plugins import TorchCheckpointIO
+from lightning.pytorch.utilities import rank_zero_warn
+
+from lightning_sgd._inputs.validation import expect, expect_switch
+from lightning_sgd._run.checkpoint_checks import check_checkpoint
+from lightning_sgd._run.log import is_remote
+from lightning_sgd._run.manifest import is_distributed
+from lightning_sgd._system.files import atomic_path
+from lightning_sgd.strategies._checkpoints.contents import (
+    STATES_OF_RANK_ZERO,
+    can_average_optimizers,
+    mean_model,
+    refuse_malformed,
+)
+from lightning_sgd.strategies._checkpoints.edits import with_edits
+from lightning_sgd.strategies._checkpoints.files import load_verified
+from lightning_sgd.strategies._checkpoints.folders import FolderReader
+from lightning_sgd.strategies._checkpoints.placement import in_memory
+
+
+def export_checkpoint(
+    checkpoint: str | Path,
+    file: str | Path,
+    *,
+    optimizer_states: bool = True,
+    weights_only: bool = True,
+) -> None:
+    """Write the mean model of a distributed checkpoint as an ordinary Lightning checkpoint.
+
+    The file holds full tensors and no per-rank state, so ``load_from_checkpoint`` and any strategy can read it. This
+    runs in one process, needs memory for what it writes, and by default executes no code from the checkpoint.
+
+    Args:
+        checkpoint: A folder saved with ``save_distributed_checkpoint=True``, or a single checkpoint file.
+        file: The local file to write. An existing one is replaced atomically.
+        optimizer_states: Include the mean of the optimizer states, which resuming needs. State that is not known to
+            be linear is that of rank 0.
+        weights_only: As in ``torch.load``: false reads any object, and so runs the code of the checkpoint.
+
+    Raises:
+        ValueError: If the checkpoint is missing, damaged or unsafe, or ``file`` is a URL, a folder or the checkpoint.
+
+    Example:
+        In the program that serves the model::
+
+            export_checkpoint("checkpoints/last.ckpt", "model.ckpt")
+            model = MyModule.load_from_checkpoint("model.ckpt")
+    """
+    expect_switch(optimizer_states, "optimizer_states")
+    expect_switch(weights_only, "weights_only")
+    remedy = "Export to a local file, and upload that."
+    expect(not is_remote(str(file)), "file", "a local path", str(file), remedy)
+    target = Path(file).expanduser()
+    is_new = not target.is_dir() and target.resolve() != Path(checkpoint).expanduser().resolve()
+    remedy = "Choose another name, such as model.ckpt."
+    expect(is_new, "file", "neither a folder nor the checkpoint itself", str(file), remedy)
+    without = () if optimizer_states else ["optimizer_states"]
+    content = read_mean_model(checkpoint, without=without, weights_only=weights_only)
+    target.parent.mkdir(parents=True, exist_ok=True)
+    with atomic_path(target) as part, part.open("wb") as stream:
+        torch.save(content, stream)
+
+
+def read_mean_model(
+    path: str | Path, *, without: Collection[str] = (), weights_only: bool = True
+) -> dict[str, Any]:
+    """Return the ordinary checkpoint of the mean model, without reading some of its top-level entries."""
+    check_checkpoint(path)
+    if is_distributed(path):
+        saved = FolderReader(Path(path).expanduser(), weights_only).checkpoint()
+    else:
+        saved = load_verified(TorchCheckpointIO(), path, weights_only)
+    refuse_malformed(saved)
+    if "optimizer_states" not in without and not can_average_optimizers(saved):
+        rank_zero_warn(f"The exported checkpoint has {STATES_OF_RANK_ZERO}.")
+    mean = mean_model(saved)
+    if "optimizer_states" not in without:
+        mean, _ = with_edits(saved, mean)
+    kept = {key: value for key, value in mean.items() if key not in without}
+    content: dict[str, Any] = in_memory(kept)
+    return content
+
+
+def read_entries(path: str | Path, *keys: str) -> dict[str, Any]:
+    """Return some top-level entries of a distributed checkpoint, such as its hyperparameters."""
+    saved = FolderReader(Path(path).expanduser()).checkpoint(only=())
+    content: dict[str, Any] = in_memory({key: saved[key] for key in keys if key in saved})
+    return content

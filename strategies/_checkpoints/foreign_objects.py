@@ -1,0 +1,79 @@
+"""Objects in a rank's part that only an unrestricted unpickler reads, such as a NumPy scalar as the learning rate.
+
+No rank may unpickle what another one wrote. As under DDP, all ranks therefore resume with the objects of rank 0.
+"""
+
+from collections import OrderedDict
+from contextlib import suppress
+from pickle import PicklingError  # noqa: TID251  # only the error
+from typing import Any
+
+from lightning.pytorch.utilities import rank_zero_warn
+from torch import Tensor, nn
+
+from lightning_sgd._inputs.validation import Words, expect
+from lightning_sgd._tensors.shards import LocalRows, is_sharded
+from lightning_sgd.strategies._checkpoints.leaves import Place, leaf_at, map_leaves
+from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
+from lightning_sgd.strategies._comm.fingerprints import fingerprint
+from lightning_sgd.strategies._comm.objects import UnreadableError, from_bytes, to_bytes
+
+PLACEHOLDER = "lightning_sgd: as on rank 0"
+PLAIN = (type(None), bool, int, float, str, Tensor, nn.Parameter, LocalRows)
+REMEDY = "Store tensors, numbers or strings instead, or allow the class with `torch.serialization.add_safe_globals`."
+
+
+def without_objects(part: Any, exchange: Collectives, step: int, *, is_folder: bool) -> Any:
+    """Replace the objects that rank 0 has too by placeholders. This is a collective.
+
+    Raises:
+        ValueError: If a folder would hold another object. In a file, rank 0 leaves out that part and warns.
+    """
+    mine: dict[str, int] = {}
+    map_leaves(lambda place, leaf: _note(mine, place, leaf), part, is_leaf=_is_opaque)
+    if exchange.meet(Purpose.STATE, step, bool(mine))[0] and not mine:
+        return part
+    texts = exchange.gather_texts("\n".join(f"{hashed} {name}" for name, hashed in mine.items()))
+    first, *others = (dict(x.partition(" ")[::-2] for x in text.splitlines()) for text in texts)
+    found = [(rank, *each) for rank, of_rank in enumerate(others, 1) for each in of_rank.items()]
+    if is_folder and (own := [f"{name} on rank {r}" for r, name, _ in found if name not in first]):
+        got = Words(f"an object at {own[0]} only")
+        expect(False, "checkpoint", "plain data wherever rank 0 has no object", got, REMEDY)
+    if differing := [name for _, name, hashed in found if first.get(name, hashed) != hashed]:
+        rank_zero_warn(
+            f"The object at {differing[0]} differs between ranks, but all will resume with that of rank 0. {REMEDY}"
+        )
+    shared = first.keys() & mine.keys() if exchange.rank else ()
+    return map_leaves(
+        lambda place, leaf: PLACEHOLDER if repr(place) in shared else leaf, part, is_leaf=_is_opaque
+    )
+
+
+def with_objects(part: Any, first: Any) -> Any:
+    """Replace the placeholders by what the part of rank 0 has in their places."""
+
+    def fill(place: Place, leaf: Any) -> Any:
+        if isinstance(leaf, str) and leaf == PLACEHOLDER:
+            with suppress(LookupError, TypeError):  # a faulty rank may put one anywhere
+                return leaf_at(first, place)
+        return leaf
+
+    return map_leaves(fill, part)
+
+
+def _is_opaque(value: Any) -> bool:
+    if type(value) in (dict, OrderedDict):
+        return not all(type(key) in (str, int) for key in value)
+    return type(value) not in (list, tuple)
+
+
+def _note(hashes: dict[str, int], place: Place, leaf: Any) -> Any:
+    if type(leaf) not in PLAIN and not is_sharded(leaf):
+        # What cannot be pickled at all raises when it is written.
+        with suppress(PicklingError, TypeError, AttributeError):
+            content = to_bytes(leaf)
+            try:
+                from_bytes(content, limit=len(content))
+            except UnreadableError:
+                hashes[repr(place)] = fingerprint([content])
+    return leaf

@@ -1,0 +1,1 @@
+"""Run a method in Lightning: its steps, validations, checkpoints and messages."""

@@ -1,0 +1,225 @@
+"""Show the common model to the hooks of validation, checkpoints and the end of training."""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from typing import Any
+
+from lightning.pytorch import Trainer
+from lightning.pytorch.utilities import rank_zero_warn
+from torch.nn import Module
+from torch.optim import Optimizer
+
+from lightning_sgd._lightning.checkpoints import wrap_dump_checkpoint
+from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._lightning.plugins import AFTER_CLOSURE_HOOK
+from lightning_sgd.functional.distributed.traffic import Traffic
+from lightning_sgd.strategies._checkpoints.contents import Checkpoint
+from lightning_sgd.strategies._checkpoints.leaves import map_leaves
+from lightning_sgd.strategies._checkpoints.saved_weights import SavedWeights
+from lightning_sgd.strategies._comm.finite_means import has_met_nan
+from lightning_sgd.strategies._core.common_model import CommonModel
+from lightning_sgd.strategies._core.method import Method
+from lightning_sgd.strategies._stopping.open_validation import OpenValidation
+from lightning_sgd.strategies._weights.hook_edits import warn_of_own_averages
+from lightning_sgd.strategies._weights.replica_layout import ReplicaLayout
+
+
+class Evaluation:
+    """Keeps the common model in place from the first hook of such a phase to the last.
+
+    Lightning calls a strategy's hooks after those of the user, at both ends of a phase, so swaps in the two would not
+    nest. The phases are wrapped instead.
+
+    Attributes:
+        is_updating: Whether an optimizer step or its round has begun to change the weights, and has not finished.
+    """
+
+    def __init__(self, method: Method, layout: ReplicaLayout) -> None:
+        self.method, self.layout = method, layout
+        self.is_active = self._has_warned = False
+        self.is_updating = False
+        self._patches, self._final_traffic = Patches(), Traffic()
+        self._validation: OpenValidation | None = None
+
+    def attach(self, trainer: Trainer) -> None:
+        """Wrap the phases of a training."""
+        self.detach()
+        self._module, loop = trainer.lightning_module, trainer.fit_loop.epoch_loop.val_loop
+        self._patches.wrap(loop, "run", self._validate)
+        self._patches.wrap(loop, "on_run_start", self._run_start_hooks)
+        self._patches.wrap(loop, "on_run_end", self._run_end_hooks)
+        self._patches.wrap(trainer.fit_loop, "run", self._train)
+        self._patches.wrap(trainer.fit_loop, "on_run_end", self._end_training)
+        wrap_dump_checkpoint(self._patches, trainer, self._dump)
+        self._patches.wrap(trainer.precision_plugin, AFTER_CLOSURE_HOOK, self._begin_update)
+
+    def detach(self) -> None:
+        """Restore Lightning's methods."""
+        self._patches.remove()
+        self.is_updating, self._validation = False, None
+
+    def count_final_average(self) -> None:
+        """Add its traffic, after the hooks of the end of training."""
+        if (traffic := self.method.traffic) is not None:
+            _add(traffic, self._final_traffic)
+
+    def swap(self, module: Module, *, to_common: bool) -> None:
+        """Put the common model in place, or this rank's own, for a caller outside of the wrapped phases."""
+        self.layout.reshard(module)
+        if self.is_active or (common := self.method.common_model) is None:
+            return
+        if not to_common:
+            common.swap_out()
+        elif self.method.validates_common_model:
+            with self.method.paused_for_hooks():
+                common.swap_in()
+
+    def common_state(self, module: Module) -> dict[str, Any]:
+        """Return the state dictionary of the common model; after a failure, that of this rank."""
+        self.layout.reshard(module)
+        if (common := self.method.common_model) is None or self.method.has_failed_rank:
+            return module.state_dict()
+        with (
+            nullcontext() if self.is_active else self.method.paused_for_hooks(),
+            common.swapped_in(),
+        ):
+            return common.snapshot(module.state_dict())
+
+    def own_state(
+        self, module: Module, checkpoint: Checkpoint, written: SavedWeights
+    ) -> Checkpoint:
+        """Return a checkpoint with this rank's own weights in place of the ``written`` common ones."""
+        common, own = self._common, {}
+        if common.is_diverged or self.is_active:
+            # The optimizer's state may belong to the edited weights. A hook that replaces them has undone its edits.
+            has_failed, keeps_edits = self.method.has_failed_rank, written.is_intact
+            reloaded = set() if has_failed else common.find_reloaded()
+            with common.own(keeps_edits=keeps_edits and not has_failed, reloaded=reloaded):
+                own = common.snapshot(module.state_dict())
+        if self.layout.is_sharded and not self.method.has_failed_rank:
+            written.gather_copied(checkpoint, own, self.layout.inside)
+        return written.for_rank(checkpoint, own, common.identical)
+
+    def withholds(self, filepath: object) -> bool:
+        """Tell whether a checkpoint must not replace an earlier one, because a failure has spoiled the weights."""
+        weights = [tensor for replica in self.method.replicas for tensor in replica.tensors]
+        if not self.method.has_failed_rank:
+            return False
+        has_nan = has_met_nan(self.method.exchange, weights)
+        if not (has_nan or self.is_updating):
+            return False
+        how = "with a NaN or an infinity" if has_nan else "while it was updating the weights"
+        rank_zero_warn(f"{filepath} was not saved: the run has failed {how}.")
+        for callback in self._module.trainer.checkpoint_callbacks:
+            if getattr(callback, "save_last", None) == "link":  # it would point to the missing file
+                self._patches.replace(callback, "save_last", False)
+        return True
+
+    @contextmanager
+    def before_validation(self) -> Iterator[None]:
+        """Return to the start of the running validation, for a checkpoint that repeats it; a collective."""
+        assert self._validation is not None
+        self.layout.reshard(self._module)
+        self._common.restore_edits()
+        with self._validation.undone():
+            yield
+        self._common.combine_edits()
+
+    @property
+    def _common(self) -> CommonModel:
+        assert self.method.common_model is not None
+        return self.method.common_model
+
+    @contextmanager
+    def _active(self) -> Iterator[None]:
+        if self.method.step_clock is not None:
+            self.method.step_clock.pause()
+        self.layout.reshard(self._module)
+        self._common.follow_new_buffers()
+        self.is_active = True
+        try:
+            yield
+        finally:
+            self.is_active = False
+
+    def _train(self, original: Callable[[], None]) -> None:
+        self._common.is_closed = False  # a finder may have trained before
+        original()
+        if not self._common.is_closed:  # no step was left, so Lightning has called no hook
+            self.layout.reshard(self._module)
+            self.method.finish_without_steps()
+
+    def _begin_update(
+        self, run_hooks: Callable[..., None], model: Module, optimizer: Optimizer
+    ) -> None:
+        run_hooks(model, optimizer)
+        self.method.before_update(optimizer)
+        self.is_updating = True
+
+    def _validate(self, original: Callable[[], Any]) -> Any:
+        trainer = self._module.trainer
+        can_stop = self.method.exchange is not None and not trainer.sanity_checking
+        self._validation = OpenValidation(trainer) if can_stop else None
+        # After an exception the strategy swaps out, once the callbacks have undone their own swaps.
+        with self.method.paused_for_hooks(), self._active():
+            if self.method.validates_common_model:
+                self._common.swap_in()
+                self._common.watch_edits()
+            results = original()
+            self.layout.reshard(self._module)
+            self._common.swap_out(keeps_edits=True, reloaded=self._common.find_reloaded())
+        return results
+
+    def _run_start_hooks(self, original: Callable[[], None]) -> None:
+        if self._validation is None:
+            original()
+        else:
+            self._validation.run_start_hooks(original)
+        self._common.combine_edits()
+
+    def _run_end_hooks(self, original: Callable[[], Any]) -> Any:
+        self.layout.reshard(self._module)
+        self._common.restore_edits()
+        return original()
+
+    def _end_training(self, original: Callable[[], None]) -> None:
+        traffic = self.method.traffic or Traffic()
+        before = traffic - Traffic()
+        with self._active():
+            if self.method.reloads is not None:  # for a checkpoint after `fit`
+                self.method.reloads.marked = self.method.reloads.peek()
+            self.method.prepare_train_end()
+            self._common.swap_in_finally()
+            self._common.watch_edits()
+            # The final average belongs to no step, so monitors must not see it in their last interval.
+            self._final_traffic = traffic - before
+            _add(traffic, before - traffic)
+            original()
+
+    def _dump(self, original: Callable[..., Checkpoint], *args: Any, **kwargs: Any) -> Checkpoint:
+        if self.method.has_failed_rank:
+            return original(*args, **kwargs)
+        common = self._common
+        if common.combined_shapes and not self._has_warned:
+            callbacks = self._module.trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
+            self._has_warned = warn_of_own_averages(callbacks, common.combined_shapes)
+        if self.is_active:
+            self.layout.reshard(self._module)
+            with common.swapped_in(), common.edits_combined():
+                return self._detached(original(*args, **kwargs))
+        with self.method.paused_for_hooks(), self._active(), common.swapped_in(keeps_edits=True):
+            return self._detached(original(*args, **kwargs))
+
+    def _detached(self, checkpoint: Checkpoint) -> Checkpoint:
+        """Copy the weights that hooks have added, before they are swapped out."""
+        copy = self._common.copier()
+        detached: Checkpoint = map_leaves(
+            lambda place, leaf: leaf if place[0] == "optimizer_states" else copy(leaf), checkpoint
+        )
+        return detached
+
+
+def _add(traffic: Traffic, more: Traffic) -> None:
+    traffic.num_bytes += more.num_bytes
+    traffic.num_messages += more.num_messages
+    traffic.seconds += more.seconds

@@ -1,0 +1,147 @@
+"""What a strategy reports about its communication: start message, metrics and end message."""
+
+from __future__ import annotations
+
+from itertools import cycle
+
+from lightning.pytorch import Trainer
+from torch.nn.parameter import is_lazy
+
+from lightning_sgd._lightning.loops import num_stepped_batches
+from lightning_sgd._run._message import detail
+from lightning_sgd._run.log import log_metrics, logger_names, record_measurements
+from lightning_sgd.functional.distributed.traffic import Traffic, all_reduce_traffic
+from lightning_sgd.strategies._core.method import Method
+from lightning_sgd.strategies._core.step_clock import ENOUGH_STEPS
+from lightning_sgd.strategies._weights.parameters import OptimizerParameters
+
+
+class TrafficLog:
+    """Reports on one run of a method."""
+
+    def __init__(self, method: Method, trainer: Trainer, is_sharded: bool) -> None:
+        self.method, self.trainer, self.is_sharded = method, trainer, is_sharded
+        self.exchange = exchange = method.exchange
+        self.size = exchange.inside.num_ranks if exchange and exchange.inside else 1  # of a replica
+        self._logged = Traffic()
+        self._last_batch = -1
+        self._resumed_at: list[int] = []  # steps of each optimizer before this run
+        self._gradient_bytes = 0  # of all steps of this run, to compare with DDP
+
+    def introduction(self) -> str:
+        """Return the start message, and count from here."""
+        method, exchange = self.method, self.exchange
+        self._resumed_at = [replica.num_steps for replica in method.replicas]
+        self._gradient_bytes = 0
+        if any(is_lazy(tensor) for replica in method.replicas for tensor in replica.tensors):
+            size = "a number of bytes, known after the first batch,"
+        else:
+            size = format_bytes(sum(replica.num_bytes for replica in method.replicas))
+        if exchange is None:
+            alone = method.describe_alone()
+            what = "1 rank, nothing to exchange" + detail(f", {size} of {method.exchanged}")
+            return what + (alone and ", " + alone)
+        ranks, count = f"{exchange.num_ranks} ranks", exchange.num_ranks // self.size
+        if self.size > 1:
+            ranks += f" in {count} replica{'s' * (count > 1)} of {self.size}{', sharded' * self.is_sharded}"
+        logs = detail(f"; logs {method.logs} ({logger_names(self.trainer)})")
+        how = method.describe() if count > 1 else method.describe_alone()
+        what = detail(f"{size} of {method.exchanged} each, ", f"{method.exchanged} " if how else "")
+        return f"{ranks}, " + what + (how or "no other replica to exchange with") + logs
+
+    def after_step(self, traffic: Traffic, gradient_bytes: int) -> None:
+        """Count an optimizer step, and log the traffic if that is due."""
+        self._gradient_bytes += gradient_bytes
+        trainer = self.trainer
+        batch = num_stepped_batches(trainer)
+        # In manual optimization several optimizers may step in one batch, which counts once.
+        if batch == self._last_batch:
+            return
+        self._last_batch = batch
+        traffic.num_steps += 1
+        if self._steps_until_log() != 0:
+            return
+        rates = (traffic - self._logged).per_step()
+        values = {f"comm/{name}": rate for name, rate in rates.items()} | self.method.own_metrics()
+        self._logged = traffic - Traffic()
+        log_metrics(trainer, values, num_uncounted=1)
+
+    def may_log_within(self, num_steps: int, replica: OptimizerParameters) -> bool:
+        """Tell whether metrics may be logged after the step that an optimizer has just taken, or one of its next."""
+        if (left := self._steps_until_log()) is None:
+            return False
+        # Its steps can be foreseen only if it takes one whenever Lightning counts one.
+        is_regular = replica.num_steps == num_stepped_batches(self.trainer) + 1
+        return left <= num_steps or not (
+            is_regular and self.trainer.lightning_module.automatic_optimization
+        )
+
+    def _steps_until_log(self) -> int | None:
+        every: int = self.trainer.log_every_n_steps  # type: ignore[attr-defined]  # set by a connector
+        # Lightning's steps, also after a resume or a recovery.
+        return -(num_stepped_batches(self.trainer) + 1) % every if every else None
+
+    def counts(self) -> Traffic:
+        """Return a copy of this rank's traffic."""
+        if self.exchange is not None:
+            self.exchange.count_passed_waits()
+        return (self.method.traffic or Traffic()) - Traffic()
+
+    def record(self, num_replicas: int) -> None:
+        """Store the inputs of ``lightning-sgd plan``, with a lower bound of the bandwidth."""
+        method, clock, trainer = self.method, self.method.step_clock, self.trainer
+        if clock is None or clock.traffic.num_steps < ENOUGH_STEPS:
+            return
+        times, num_ranks, num_nodes = clock.times(), trainer.world_size, trainer.num_nodes
+        if method.replicas_are_jobs:
+            num_ranks, num_nodes = num_replicas * num_ranks, num_replicas
+        run = clock.describe_run(times.compute, num_ranks, num_nodes)
+        if seconds := times.seconds if method.overlaps_exchanges else times.waiting:
+            run["min_bandwidth"] = 8 * self.size * times.num_bytes / seconds
+        record_measurements(trainer, "strategy", run)
+
+    def pace(self) -> str:
+        """Return the step time and the fraction waited, to follow the number of steps."""
+        clock = self.method.step_clock
+        return f" at {clock.times()}" if clock is not None and clock.traffic.num_steps else ""
+
+    def conclusion(self) -> str:
+        """Return the end message."""
+        steps = ", ".join(str(replica.num_steps) for replica in self.method.replicas)
+        if self.exchange is None:
+            return f"{steps} steps, nothing to exchange."
+        traffic = self.exchange.traffic
+        resumed_at = cycle(self._resumed_at)  # the number of optimizers may have changed
+        new = [r.num_steps - old for r, old in zip(self.method.replicas, resumed_at, strict=False)]
+        if any(self._resumed_at):
+            steps += f" steps, {', '.join(map(str, new))} of them in this run"
+        else:
+            steps += " steps"
+        # Per rank, and between replicas: DDP's ring crosses the link of a replica once in each direction.
+        gradients, _ = all_reduce_traffic(self._gradient_bytes, self.exchange.num_ranks)
+        where = "" if self.size == 1 else " to other replicas"
+        if not self.is_sharded:
+            gradients /= self.size
+        sent = f"{steps}{self.pace()}; {_total(traffic.num_bytes)} sent"
+        sent += detail(f" by rank 0{where}")
+        sent += detail(f" in {traffic.num_messages} messages") + f" ({_total(gradients)} with "
+        sent += detail("a gradient all-reduce in every step, as in ") + "DDP)"
+        return sent + detail(f", waited {traffic.seconds:.2f} s for the other ranks") + "."
+
+
+def _total(num_bytes: float) -> str:
+    return format_bytes(num_bytes) if num_bytes >= 1e6 else f"{num_bytes / 1e6:.3g} MB"
+
+
+def format_bytes(num_bytes: float) -> str:
+    """Write a number of bytes with a unit.
+
+    Example:
+        >>> [format_bytes(x) for x in (780, 5224, 94_300_000, 12.4e9)]
+        ['0.78 kB', '5.22 kB', '94.3 MB', '12.4 GB']
+    """
+    size, units = num_bytes / 1e3, ["kB", "MB", "GB", "TB", "PB"]
+    while size >= 999.5 and len(units) > 1:
+        size /= 1e3
+        del units[0]
+    return f"{size:.3g} {units[0]}"

@@ -1,0 +1,615 @@
+"""The base of strategies that leave the module unwrapped and communicate outside of forward and backward pass."""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
+from datetime import timedelta
+from itertools import count
+from typing import Any, Literal, TypeAlias
+
+import torch
+import torch.distributed as dist
+from lightning.pytorch import LightningModule, Trainer
+from lightning.pytorch.strategies import Strategy
+from lightning.pytorch.trainer.states import TrainerFn
+from lightning.pytorch.utilities import rank_zero_info
+from torch import Tensor
+from torch.optim import Optimizer
+
+from lightning_sgd._inputs.validation import Words, expect, expect_one_of
+from lightning_sgd._lightning.bases import TrainerDDPStrategy
+from lightning_sgd._lightning.checkpoints import CheckpointPath
+from lightning_sgd._lightning.launchers import ProgressLauncher, connect_ranks
+from lightning_sgd._lightning.model_parallel import materialize
+from lightning_sgd._lightning.modules import attached_trainer
+from lightning_sgd._run.checks import check_data_loader, check_folders
+from lightning_sgd._run.log import announce
+from lightning_sgd._run.preflight import preflight
+from lightning_sgd.functional.distributed.traffic import Traffic
+from lightning_sgd.optimizers._frozen import drop_stale_gradients, note_applied_gradients
+from lightning_sgd.strategies._checkpoints.contents import Layout
+from lightning_sgd.strategies._checkpoints.placement import sharded_for
+from lightning_sgd.strategies._checkpoints.saved_weights import SavedWeights
+from lightning_sgd.strategies._checkpoints.single_file import is_streamed, warn_unless_it_fits
+from lightning_sgd.strategies._comm import groups
+from lightning_sgd.strategies._comm.collectives import Collectives
+from lightning_sgd.strategies._comm.failures import ExchangeError
+from lightning_sgd.strategies._comm.finite_means import FiniteMeans
+from lightning_sgd.strategies._comm.objects import broadcast_value
+from lightning_sgd.strategies._core.evaluation import Evaluation
+from lightning_sgd.strategies._core.method import Method
+from lightning_sgd.strategies._core.rank_checkpoints import Rank, RankCheckpoints
+from lightning_sgd.strategies._core.step_clock import StepClock
+from lightning_sgd.strategies._core.traffic_log import TrafficLog
+from lightning_sgd.strategies._guards import requirements
+from lightning_sgd.strategies._guards.gradient_hooks import (
+    STEP_HOOKS,
+    LocalGradientCheck,
+    user_hooks,
+)
+from lightning_sgd.strategies._stopping import preemption
+from lightning_sgd.strategies._stopping.grace_period import GracePeriod
+from lightning_sgd.strategies._stopping.preemption import INTERVAL, SharedStop
+from lightning_sgd.strategies._weights import agreement, replica_layout
+from lightning_sgd.strategies._weights.parameters import OptimizerParameters
+from lightning_sgd.strategies._weights.replica_layout import (
+    RanksPerReplica,
+    ReplicaLayout,
+    has_shards,
+)
+
+StartMethod: TypeAlias = Literal["popen", "spawn", "fork", "forkserver"]
+InitialWeights: TypeAlias = Literal["broadcast", "verify"]
+
+
+class UnwrappedStrategy(TrainerDDPStrategy, Method):
+    """Runs a :class:`Method` on the unwrapped module. The public strategies document the arguments."""
+
+    def __init__(
+        self,
+        *,
+        initial_weights: InitialWeights,
+        sigterm_every_n_batches: int | None,
+        process_group_backend: str | None,
+        timeout: timedelta,
+        start_method: StartMethod,
+        ranks_per_replica: RanksPerReplica = 1,
+    ) -> None:
+        replica_layout.expect_ranks_per_replica(ranks_per_replica)
+        expect_one_of(initial_weights, InitialWeights, "initial_weights")
+        expect_one_of(start_method, StartMethod, "start_method")
+        requirements.expect_waiting_times(timeout, sigterm_every_n_batches)
+        super().__init__(
+            process_group_backend=process_group_backend, timeout=timeout, start_method=start_method
+        )
+        self.initial_weights, self.ranks_per_replica = initial_weights, ranks_per_replica
+        self.sigterm_every_n_batches = sigterm_every_n_batches
+        self.shared_stop: SharedStop | None = None
+        self._has_step_hooks = self._is_judged = self._has_restarted = self._is_attached = False
+        self._local_gradients: LocalGradientCheck | None = None
+        self._layout, self._checkpoints = ReplicaLayout(timeout), RankCheckpoints(self)
+        self._evaluation, self._grace_period = Evaluation(self, self._layout), GracePeriod()
+
+    # Set-up.
+
+    def begin(self) -> None:
+        """Reset everything for a new run."""
+        self._checkpoints.release_random_states()
+        self.shared_stop = None
+        self._traffic_log = TrafficLog(self, self._trainer, self._layout.is_sharded)
+        if self.exchange is not None:
+            self.exchange.traffic = Traffic()
+        self.common_model = self.make_common_model()
+        if self.exchange is not None and self._timeout:
+            self.common_model.roll_call = self.exchange.make_roll_call(self._timeout)
+
+    def make_exchange(self) -> Collectives:
+        """Create the collectives, and with them process groups."""
+        in_background = self.in_background and not self._needs_peers
+        is_split = self._needs_peers or self._replica_size > 1
+        group, device = dist.group.WORLD if is_split else None, self.root_device
+        return FiniteMeans(self._timeout, group=group, in_background=in_background, device=device)
+
+    @property
+    def _needs_peers(self) -> bool:
+        return self._replica_size > 1
+
+    def make_shared_stop(self, exchange: Collectives) -> SharedStop:
+        """Create the agreement of all ranks on when to react to signals."""
+        period = 0 if self.replicas_are_jobs or self.num_replicas == 1 else self._longest_period
+        if (every := self.sigterm_every_n_batches) is None and period > 2 * INTERVAL:
+            every = INTERVAL
+        interval = None if every and not period else every
+        return SharedStop(self._trainer, exchange, interval, self._evaluation)
+
+    @contextmanager
+    def tensor_init_context(self, empty_init: bool | None = None) -> Iterator[None]:
+        """Create tensors on this rank's device; in larger replicas, where they may not fit, on the CPU or on meta."""
+        if self.ranks_per_replica == 1:
+            with super().tensor_init_context(empty_init):
+                yield
+            return
+        device = torch.device("meta") if empty_init else nullcontext()
+        with device, self.precision_plugin.tensor_init_context():
+            yield
+
+    def _configure_launcher(self) -> None:
+        super()._configure_launcher()
+        if self._start_method != "popen":
+            self._launcher = ProgressLauncher(self, start_method=self._start_method)
+
+    def configure_ddp(self) -> None:
+        """Give all ranks the same weights; the module is not wrapped."""
+        if self.exchange is not None:
+            restored, verify = self._checkpoints.restored, self.initial_weights == "verify"
+            agreement.start_equal(self.exchange, self._module, restored, verify=verify)
+
+    def setup_distributed(self) -> None:
+        """Create the process group; under ``torchrun``, on keys that no earlier attempt has used."""
+        if groups.has_launchers_store() and not dist.is_initialized():
+            self.set_world_ranks()
+            assert self.cluster_environment is not None
+            store = groups.connect(self.cluster_environment, self._timeout)
+            connect_ranks(self, store, self._timeout)
+        super().setup_distributed()
+
+    def process_dataloader(self, dataloader: object) -> object:
+        """Let the workers of a loader outlive the signals after which ``fit`` saves a checkpoint."""
+        trainer = attached_trainer(self.lightning_module)
+        if trainer is not None and trainer.state.fn == TrainerFn.FITTING:
+            self._grace_period.shield_workers(trainer, dataloader)
+        return super().process_dataloader(dataloader)
+
+    def setup_environment(self) -> None:
+        """Connect the ranks, and check the output folders before the loggers write to them."""
+        if self.sends_messages and self._trainer.state.fn == TrainerFn.FITTING:
+            requirements.refuse_gloo_on_devices(self)
+        size = self._replica_size
+        super().setup_environment()
+        self._layout.arrange(self._module, size, self.root_device, takes_shards=self._takes_shards)
+        check_folders(self._trainer)
+        self._checkpoints.begin()
+
+    def setup(self, trainer: Trainer) -> None:
+        """Create process groups and prepare the training."""
+        module, takes_shards = self._module, self._takes_shards
+        self._checkpoints.expect_none(trainer)
+        check_data_loader(trainer)
+        materialize(module, self.root_device)
+        self._layout.reshard(module)
+        if takes_shards and has_shards(module):
+            replica_layout.refuse_other_shards(module, self._layout.mesh, type(self).__name__)
+        if trainer.state.fn != TrainerFn.FITTING:
+            self._setup_evaluation(trainer)
+            return
+        requirements.refuse_unsupported(self, self.against_sync_batchnorm, takes_shards)
+        self._connect()
+        super().setup(trainer)
+        self._begin_with_optimizers()
+        self._checkpoints.restored, self._has_restarted = None, False
+        self._evaluation.attach(trainer)
+        self._grace_period.time_saves(trainer, has_folders=self._is_gathered)
+
+    def _check_optimizers(self) -> None:
+        requirements.refuse_unsupported(self, self.against_sync_batchnorm, self._takes_shards)
+        self._layout.reshard(self._module)
+        self._is_attached = False
+
+    def _begin_with_optimizers(self) -> None:
+        self._check_optimizers()
+        self.begin()
+        for replica in self.replicas:
+            self.take_over(replica)
+        trainable = [tensor for replica in self.replicas for tensor in replica.tensors]
+        assert self.common_model is not None
+        # Collectives depend on the hooks, and callbacks may differ by rank. The verification is the barrier.
+        roll_call, count = self.common_model.roll_call, len(user_hooks(self._trainer, STEP_HOOKS))
+        if roll_call is not None:
+            roll_call.store.add("hooks", count)
+        agreement.verify_trainable(self.exchange, self._module, trainable)
+        self._has_step_hooks = bool(roll_call.store.add("hooks", 0) if roll_call else count)
+        if self.reloads is not None:
+            self.reloads.release()
+        self.reloads = self.common_model.reloads = self.make_reload_watch()
+
+    def _setup_evaluation(self, trainer: Trainer) -> None:
+        if not has_shards(self._module):
+            super().setup(trainer)
+            return
+        self._connect()
+        Strategy.setup(self, trainer)  # DDPStrategy would copy the shards of rank 0 to all ranks
+        if self.exchange is not None:
+            agreement.broadcast_weights(self.exchange, self._module)
+
+    def _setup_model(self, model: torch.nn.Module) -> torch.nn.Module:  # type: ignore[override]  # never wrapped
+        return model
+
+    def _connect(self) -> None:
+        """Create the collectives, unless those of an earlier run still work."""
+        layout = self._layout
+        was_sharded, layout.is_sharded = layout.is_sharded, has_shards(self._module)
+        is_valid = self.exchange is not None and self.exchange.is_valid
+        if self.world_size > 1 and not (is_valid and was_sharded == layout.is_sharded):
+            self.exchange, layout.inside = self.make_exchange(), None
+            if self._needs_peers or self._replica_size > 1:
+                layout.split(self.exchange, self._replica_size, self.root_device, self._make_peers)
+
+    # Training.
+
+    def on_train_start(self) -> None:
+        """Run the startup checks once, and write the start message."""
+        preflight(self._trainer, self)
+        self._repeat_initial_weights()
+        if self.shared_stop is not None:  # of a finder's trial that has failed
+            self.shared_stop.remove()
+        if self.exchange is not None:
+            self.shared_stop = self.make_shared_stop(self.exchange)
+        self._local_gradients = None
+        if self._replaces_all_reduce and self.is_global_zero:
+            self._local_gradients = LocalGradientCheck(self._trainer, self._moves_gradients)
+        if self.traffic is not None:
+            self.step_clock = StepClock(self._trainer, self._traffic_log.counts)
+        announce(self._trainer, type(self).__name__, "start", self._introduction() + ".")
+
+    def _repeat_initial_weights(self) -> None:
+        """Apply ``initial_weights`` to parameters that hooks or the first forward pass have initialized anew."""
+        is_new = not any(replica.num_steps for replica in self.replicas)
+        if self.exchange is None or not (is_new and self._needs_equal_start):
+            return
+        self._layout.reshard(self._module)
+        setup, self.exchange.traffic = self.exchange.traffic, Traffic()  # uncounted, as in `setup`
+        agreement.equalize_parameters(
+            self.exchange, self._module, verify=self.initial_weights == "verify"
+        )
+        self.exchange.traffic = setup
+
+    def training_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Return the loss, or a constant if there is none, so that this rank steps together with the others."""
+        output = super().training_step(*args, **kwargs)
+        if output is not None or self.is_alone or not self._module.automatic_optimization:
+            return output
+        return self.make_missing_loss()
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether no other worker waits for the gradient of this rank."""
+        return self._layout.inside is None
+
+    def make_missing_loss(self) -> Tensor:
+        """Return a loss without gradients in place of one that a batch does not have."""
+        return torch.zeros((), device=self.root_device, requires_grad=True)
+
+    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+        """Restore the random generators before the first batch, and expect ranks to differ from now on."""
+        if self.step_clock is not None:
+            self.step_clock.begin_batch()
+        self._checkpoints.restore_random_states()
+        if len(self.optimizers) != len(self.replicas):
+            self._begin_anew()
+        self._follow_optimizers()
+        self.mark_diverged()
+        if self.reloads is not None:
+            self.reloads.begin_batch()
+
+    def _follow_optimizers(self) -> None:
+        """Let optimizers that user code has put in the place of others take over."""
+        # Those that Lightning steps, which an assignment to an item of `trainer.optimizers` does not change.
+        given: Any = LightningModule.optimizers(self._module)
+        for replica, each in zip(
+            self.replicas, given if isinstance(given, list) else [given], strict=False
+        ):
+            if replica.optimizer is not each.optimizer:
+                self._check_optimizers()
+                replica.optimizer = each.optimizer
+                self.take_over(replica)
+
+    def _begin_anew(self) -> None:
+        """Continue from the common model with another number of optimizers, as a further ``fit`` would."""
+        kept, traffic = (self.shared_stop, self._traffic_log), self.traffic
+        num_steps = max(replica.num_steps for replica in self.replicas)
+        self._layout.reshard(self._module)
+        self.finish_without_steps()
+        self._begin_with_optimizers()
+        self.shared_stop, self._traffic_log = kept
+        if self.exchange is not None and traffic is not None:
+            self.exchange.traffic = traffic
+        for replica in self.replicas:
+            replica.num_steps = num_steps
+
+    def backward(
+        self, closure_loss: Tensor, optimizer: Optimizer | None, *args: Any, **kwargs: Any
+    ) -> Tensor:
+        """Run the backward pass, and notice if the module's ``backward`` accesses the local gradients."""
+        check = self._local_gradients if self._replaces_all_reduce else None
+        with nullcontext() if check is None else check.during_backward():
+            return super().backward(closure_loss, optimizer, *args, **kwargs)
+
+    def post_backward(self, closure_loss: Tensor) -> None:
+        """Note the gradients, to detect edits before they are combined."""
+        super().post_backward(closure_loss)
+        if self.replicas and not self._is_attached:
+            requirements.refuse_unattached(self)
+            self._is_attached = True
+        if self.reloads is not None:
+            self.reloads.after_backward()
+        if self._local_gradients is not None and self._replaces_all_reduce:
+            self._local_gradients.after_backward(x for r in self.replicas for x in r.tensors)
+
+    def optimizer_step(
+        self,
+        optimizer: Optimizer,
+        closure: Callable[[], Any],
+        model: LightningModule | torch.nn.Module | None = None,
+        **kwargs: Any,
+    ) -> Any:
+        """Take one step of this rank, with the hooks before and after it."""
+        # Not in hooks of the optimizer: a GradScaler may skip its step on one rank but not on another, and all ranks
+        # must communicate equally often.
+        if self.shared_stop is not None:
+            self.shared_stop.begin_step()
+        self._follow_optimizers()
+        replica = requirements.replica_of(optimizer, self.replicas)
+        num_calls, is_empty = count(), False
+
+        def closure_then_exchange() -> Any:
+            nonlocal is_empty
+            if next(num_calls) and self.exchange is not None:
+                requirements.refuse_second_gradient(optimizer)
+            check = self._local_gradients
+            with nullcontext() if check is None else check.during_closure():
+                result = closure()
+            replica.loss = result.detach() if isinstance(result, Tensor) else None
+            drop_stale_gradients(optimizer)
+            self._repeat_initial_weights()
+            self._judge_early(replica)
+            is_empty = self._is_empty_step(replica)
+            self._update_replica(replica)
+            if check is not None:
+                check.before_step(replica.tensors)
+            if not is_empty:
+                self.before_step(replica)
+            return result
+
+        try:
+            output = super().optimizer_step(optimizer, closure_then_exchange, model, **kwargs)
+        finally:
+            replica.scaled_step.restore()
+            replica.during_update.close()
+        if is_empty:
+            self._after_empty_step(replica)
+        else:
+            replica.step()
+            try:
+                if self.uses_earlier_weights(replica):
+                    self._before_round(samples=False)
+                self.after_step(replica)
+            except ExchangeError:  # raised before a result is written
+                self._evaluation.is_updating = self._steps_slices
+                raise
+        self._evaluation.is_updating = False
+        self._note_step()
+        note_applied_gradients(optimizer)
+        if self.traffic is not None:
+            self._traffic_log.after_step(self.traffic, replica.num_bytes)
+        return output
+
+    def before_update(self, optimizer: Optimizer) -> None:
+        """Tell the replica's listeners, and restart if the weights that it steps from were loaded."""
+        replica = requirements.replica_of(optimizer, self.replicas)
+        self._judge(replica)
+        for listener in replica.on_update:
+            listener(replica)
+
+    def _note_step(self) -> None:
+        if self.reloads is not None:
+            self.reloads.after_step()
+
+    def _judge_early(self, replica: OptimizerParameters) -> None:
+        """Hooks may still restore perturbed weights, but state that enters the gradient cannot wait for them."""
+        watch, self._is_judged = self.reloads if self._has_gradient_state else None, False
+        if not self._has_step_hooks or (watch and watch.peek(is_in_step=True)):
+            self._judge(replica, is_quiet=True)
+
+    def _judge(self, replica: OptimizerParameters, *, is_quiet: bool = False) -> None:
+        if self.reloads is not None and not self._is_judged:
+            self._is_judged = True
+            self._restart_any(self.reloads.before_update(replica, is_quiet=is_quiet))
+
+    def _before_round(self, *, samples: bool) -> None:
+        if self.reloads is not None:
+            self._restart_any(self.reloads.before_round(samples=samples))
+
+    def _restart_any(self, loaded: list[Tensor]) -> None:
+        if not loaded:
+            return
+        if not self._has_restarted:
+            rank_zero_info(
+                f"{type(self).__name__}: restarting at step {self._trainer.global_step} from loaded weights, "
+                f"for {len(loaded)} of the parameters. Later restarts are not announced."
+            )
+        self._has_restarted = True
+        self.restart(loaded)
+
+    def mark_loaded(self, params: Tensor | Iterable[Tensor] | None = None) -> None:
+        """Continue from exactly the weights that you have written, without the strategy's state for the earlier ones.
+
+        Call it on all ranks, in the hook that writes them. It has no effect if the strategy keeps no such state.
+
+        Args:
+            params: The parameters that were written. Default: all of them.
+        """
+        held = [x for replica in self.replicas for x in replica.listed]
+        given = held if params is None else [params] if isinstance(params, Tensor) else list(params)
+        if self.reloads is not None:
+            is_known = {*held, *self._module.parameters()}.issuperset(given)
+            got, remedy = Words("other objects"), "Pass `layer.parameters()`, or nothing for all."
+            expect(is_known, "params", "parameters of the module", got, remedy)
+            self.reloads.marked += given
+
+    def on_validation_start(self) -> None:
+        """Validate the common model."""
+        self._evaluation.swap(self._module, to_common=True)
+
+    def on_validation_end(self) -> None:
+        """Continue with this rank's own model."""
+        self._evaluation.swap(self._module, to_common=False)
+
+    def on_train_end(self) -> None:
+        """Leave the common model on every rank, and write the end message."""
+        requirements.warn_of_unseen_steps(self.replicas, type(self).__name__)
+        self._layout.reshard(self._module)
+        self.finalize()
+        self._evaluation.count_final_average()
+        if self.shared_stop is not None:
+            self.shared_stop.finish()
+            self.shared_stop = None
+        self._traffic_log.record(self.num_replicas)
+        announce(self._trainer, type(self).__name__, "end", self._conclusion())
+
+    def teardown(self) -> None:
+        """Free the buffers, restore Lightning's methods, and release the store of the process group."""
+        try:
+            self._tear_down()  # waits for asynchronous checkpoints
+        finally:
+            if self.shared_stop is not None:
+                self.shared_stop.leave()
+
+    def _tear_down(self) -> None:
+        self.step_clock = None
+        self._evaluation.detach()
+        self._grace_period.remove()
+        if isinstance(self.launcher, ProgressLauncher):
+            self.launcher.failure = None
+        if self.common_model is not None:
+            self.common_model.roll_call = None
+        if self.reloads is not None:
+            self.reloads.release()
+        for replica in self.replicas:
+            replica.release()
+        if self.lightning_module is None or not has_shards(self._module):
+            super().teardown()
+            return
+        # Shards stay on their device, as under ModelParallelStrategy. Their gradients would obstruct the next `setup`.
+        self._layout.reshard(self._module)
+        self._module.zero_grad()
+        plugins = self.cluster_environment, self.precision_plugin
+        for part in (*plugins, self.accelerator, self.checkpoint_io):
+            if part is not None:
+                part.teardown()
+
+    # Checkpoints.
+
+    def setup_optimizers(self, trainer: Trainer) -> None:
+        """Create the optimizers, and warn if their states will not fit into the memory that saving takes."""
+        super().setup_optimizers(trainer)
+        folders = [getattr(each, "dirpath", None) for each in trainer.checkpoint_callbacks]
+        is_buffered = not all(is_streamed(self.checkpoint_io, folder) for folder in folders)
+        if self._is_gathered and is_buffered and self.world_size > 1:
+            warn_unless_it_fits(self._module, self.optimizers, *self._saved_copies)
+
+    @property
+    def _is_gathered(self) -> bool:
+        return self._has_checkpoint_formats and not self.save_distributed_checkpoint
+
+    def save_checkpoint(
+        self, checkpoint: dict[str, Any], filepath: CheckpointPath, storage_options: Any = None
+    ) -> None:
+        """Write the common model, and what each rank needs to resume."""
+        if preemption.has_lost_ranks(self.launcher, filepath):
+            return
+        if not self._evaluation.withholds(filepath):
+            self._checkpoints.save(self._rank, checkpoint, filepath, storage_options)
+
+    def load_checkpoint(
+        self, checkpoint_path: CheckpointPath, weights_only: bool | None = None
+    ) -> dict[str, Any]:
+        """Read this rank's part to resume on the same number of ranks, else the common model."""
+        return self._checkpoints.load(self._rank, checkpoint_path, weights_only)
+
+    def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
+        """Restore the optimizers, then the counts, random generators and state of the method."""
+        states = list(map(sharded_for, self.optimizers, checkpoint["optimizer_states"]))
+        super().load_optimizer_state_dict({**checkpoint, "optimizer_states": states})
+        self._checkpoints.restore(self._trainer, checkpoint)
+
+    def lightning_module_state_dict(self) -> dict[str, Any]:
+        """Return the state dictionary of the common model; all ranks must call this together."""
+        state = self._evaluation.common_state(self._module)
+        self._checkpoints.written = SavedWeights(state)
+        return state
+
+    def rank_state(self, checkpoint: dict[str, Any]) -> dict[str, Any]:
+        """Return the checkpoint with this rank's own weights, and without the frozen ones that all ranks share."""
+        return self._evaluation.own_state(self._module, checkpoint, self._checkpoints.written)
+
+    @property
+    def _rank(self) -> Rank:
+        module, layout, device = self.lightning_module, Layout(), torch.device("cpu")
+        if module is not None:
+            self._layout.reshard(module)
+            layout, device = Layout(self._replica_size, has_shards(module)), self.root_device
+        exchange = self.exchange if self.is_connected else None
+        place = self.global_rank, self.world_size
+        return Rank(*place, layout, exchange, module, device, self.checkpoint_io)
+
+    # Failing ranks.
+
+    def barrier(self, *args: Any, **kwargs: Any) -> None:
+        """Wait for the others, unless a rank has failed and will never come."""
+        if not self.has_failed_rank:
+            super().barrier(*args, **kwargs)
+
+    def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:  # noqa: A002  # as in the base
+        """Combine the decisions of all ranks, unless a rank has failed; ``save_on_exception`` asks for one."""
+        return decision if self.has_failed_rank else super().reduce_boolean_decision(decision, all)
+
+    def broadcast(self, obj: Any, src: int = 0) -> Any:
+        """Send an object from one rank to all, unless a rank has failed; no code in it is run."""
+        # Lightning would unpickle it. By the time of `teardown` there may be no process group any more.
+        if self.has_failed_rank or not dist.is_initialized():
+            return obj
+        return broadcast_value(obj, src, self.root_device)
+
+    def on_exception(self, exception: BaseException) -> None:
+        """Restore this rank's weights, abort the process groups, and report which rank failed."""
+        self.close()
+        self._checkpoints.release_random_states()
+        if self.exchange is not None:
+            preemption.report_failure(exception, self.exchange, self.shared_stop)
+        super().on_exception(exception)
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether there are other ranks, and none of them is known to have failed."""
+        return self.exchange is not None and not self.has_failed_rank
+
+    @property
+    def has_failed_rank(self) -> bool:
+        return preemption.has_failed(self.lightning_module, self.shared_stop)
+
+    # Shorthands.
+
+    @property
+    def num_replicas(self) -> int:
+        """Number of replicas, between which the method runs."""
+        return self.world_size // self._replica_size
+
+    @property
+    def _replica_size(self) -> int:
+        return replica_layout.replica_size(
+            self.ranks_per_replica, self.num_nodes, self.num_processes
+        )
+
+    @property
+    def _module(self) -> LightningModule:
+        assert self.lightning_module is not None
+        return self.lightning_module
+
+    @property
+    def _trainer(self) -> Trainer:
+        return self._module.trainer
+
+    def _introduction(self) -> str:
+        return self._traffic_log.introduction()
+
+    def _conclusion(self) -> str:
+        return self._traffic_log.conclusion()

@@ -1,0 +1,1 @@
+"""The base of strategies whose replicas are equal after every step."""

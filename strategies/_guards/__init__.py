@@ -1,0 +1,1 @@
+"""Notice user code and optimizers that would make a strategy's result wrong."""

@@ -1,0 +1,1 @@
+"""Stop all ranks together, after a signal or a failure."""

@@ -1,0 +1,270 @@
+"""Let all ranks react to a signal after the same batch, and tell such a stop from a failure."""
+
+from __future__ import annotations
+
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext, suppress
+from enum import IntEnum
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from lightning.pytorch import LightningModule
+from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
+
+from lightning_sgd._lightning.checkpoints import wrap_dump_checkpoint
+from lightning_sgd._lightning.launchers import ProgressLauncher, outlive_children
+from lightning_sgd._lightning.loops import before_validation_batches
+from lightning_sgd._lightning.modules import attached_trainer
+from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._lightning.signals import (
+    SIGTERM_HOOK,
+    mark_sigterm_received,
+    requeue_signal,
+    sigterm_exception,
+    user_signal_handlers,
+)
+from lightning_sgd._run.log import announce
+from lightning_sgd.strategies._comm.collectives import Collectives
+from lightning_sgd.strategies._comm.failures import ExchangeError, is_failed_exchange
+from lightning_sgd.strategies._comm.groups import retire_groups
+from lightning_sgd.strategies._stopping.stop_agreement import END, PAUSE, STEP, Pace, StopAgreement
+
+if TYPE_CHECKING:
+    from lightning.pytorch import Trainer
+
+    from lightning_sgd.strategies._core.evaluation import Evaluation
+
+INTERVAL = 8
+"""Steps between two reports of progress by default; a straggler lags by less than two intervals."""
+
+
+class Note(IntEnum):
+    """The signals that a rank takes note of, as places in what the ranks exchange."""
+
+    TERMINATE = 0
+    INTERRUPT = 1
+    REQUEUE = 2
+
+
+class SharedStop:
+    """Agreement of all ranks on the batch after which they react to a signal.
+
+    Schedulers send signals to the ranks of a job some 100 ms apart, that is, in different batches. Lightning reacts on
+    each rank where the signal finds it, and its handlers communicate on top of whatever was under way. Here handlers
+    only take note. Slower ranks then catch up with the fastest, and all can write their part of a checkpoint.
+
+    SIGTERM and Ctrl-C stop the training. The signal by which SLURM asks for a checkpoint and a place in the queue is
+    answered by Lightning's own handler, on all ranks at once; the training then goes on.
+
+    Args:
+        trainer: Its signal handlers and its hooks are replaced until :meth:`remove`.
+        interval: Optimizer steps between two reports of progress; ``None`` for no reports, and 0 for no agreement.
+    """
+
+    def __init__(
+        self, trainer: Trainer, exchange: Collectives, interval: int | None, evaluation: Evaluation
+    ) -> None:
+        self.trainer, self.exchange = trainer, exchange
+        self.is_agreed = self._was_requeued = False
+        self._notes, self._evaluation = [False] * len(Note), evaluation
+        self._num_unstepped = 0  # batches since the last step
+        self._patches, self._pace = Patches(), Pace(exchange, interval)
+        self._patches.replace(trainer.fit_loop.epoch_loop, SIGTERM_HOOK, self.check)
+        self._agreement = None if interval == 0 else StopAgreement(exchange, self._is_wanted)
+        if self._agreement is not None:
+            validation = trainer.fit_loop.epoch_loop.val_loop
+            is_joint = evaluation.method.validates_common_model
+            self._patches.wrap(validation, "run", partial(self._pause, PAUSE, is_joint))
+            self._patches.wrap(trainer.fit_loop, "on_run_end", partial(self._pause, END, True))
+            wrap_dump_checkpoint(self._patches, trainer, partial(self._pause, PAUSE, True))
+            before_validation_batches(trainer, self._patches, self._check_in_validation)
+            self._patches.wrap(validation, "on_run_end", partial(self._pause, PAUSE, False))
+        # Python lets the main thread alone set handlers.
+        is_main = threading.current_thread() is threading.main_thread()
+        self._replaced: dict[int, Any] = dict(self._replace_handlers()) if is_main else {}
+
+    def _replace_handlers(self) -> Iterator[tuple[int, Any]]:
+        yield signal.SIGTERM, signal.signal(signal.SIGTERM, self._on_terminate)
+        if self._agreement is None:
+            return
+        # A program may ignore Ctrl-C, or have a handler of its own.
+        if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+            yield signal.SIGINT, signal.signal(signal.SIGINT, self._on_interrupt)
+        if (requeue := requeue_signal(self.trainer)) is not None:
+            yield requeue, signal.signal(requeue, self._on_requeue)
+
+    @property
+    def is_signalled(self) -> bool:
+        """Whether this rank has received SIGTERM or Ctrl-C, to which all ranks have yet to react."""
+        return self._notes[Note.TERMINATE] or self._notes[Note.INTERRUPT]
+
+    def _is_wanted(self) -> bool:
+        return self.is_signalled or (self._notes[Note.REQUEUE] and not self._was_requeued)
+
+    # The end of a run.
+
+    def remove(self) -> None:
+        """Restore Lightning's handlers and hooks."""
+        if self._agreement is not None:
+            self._agreement.close()
+            self._agreement = None  # and with it its connection
+        self._patches.remove()
+        while self._replaced:
+            signal.signal(*self._replaced.popitem())
+
+    def finish(self) -> None:
+        """End a training, and tell all ranks of a SIGTERM that came too late for it; a collective.
+
+        Ctrl-C and a request for a place in the queue have lost their purpose.
+        """
+        if self._agreement is not None:
+            self._agreement.advance(2 * END)
+            self._agreement.is_due(self.trainer.global_step)
+            if self._meet()[Note.TERMINATE] or self._notes[Note.TERMINATE]:
+                mark_sigterm_received(self.trainer)
+        self.remove()
+
+    def leave(self) -> None:
+        """Wait after an agreed stop until all ranks have saved: launchers kill the others when one has exited."""
+        if self.is_agreed and self._agreement is not None and self.exchange.is_valid:
+            with suppress(ExchangeError):  # the stop remains the reason for the exit
+                self._meet()
+        self.remove()
+
+    # Before each step and batch.
+
+    def begin_step(self) -> None:
+        """Count an optimizer step, before anything in it communicates."""
+        self._num_unstepped, self._pace.num_steps = 0, self._pace.num_steps + 1
+        if self._agreement is not None:
+            self._agreement.advance(STEP)
+
+    def check(self) -> None:
+        """React to signals if this is the agreed batch; Lightning calls this before every training batch.
+
+        Raises:
+            SIGTERMException: After SIGTERM, on all ranks after the same step.
+            KeyboardInterrupt: After Ctrl-C, likewise.
+        """
+        if self._agreement is None:
+            return
+        trainer, step = self.trainer, self.trainer.global_step
+        self._pace.wait(step, if_due=True)
+        # Lightning does not save accumulated gradients, so a step is finished unless that takes long.
+        if trainer.lightning_module.automatic_optimization:
+            num_done = trainer.fit_loop.epoch_loop.batch_progress.current.ready
+            can_stop = not 0 < -num_done % trainer.accumulate_grad_batches < INTERVAL
+        else:
+            can_stop = self._num_unstepped % (2 * INTERVAL) == 0
+        if can_stop and self._agreement.is_due(step):
+            self._react(nullcontext)
+        self._pace.report(step)  # only now, since it lets the others run further
+        self._agreement.advance(1)
+        self._num_unstepped += 1
+
+    def _check_in_validation(self) -> None:
+        assert self._agreement is not None
+        if self._agreement.is_due(self.trainer.global_step, is_validating=True):
+            self._react(self._evaluation.before_validation)
+        self._agreement.advance(1)
+
+    def _pause(self, stride: int, reports: bool, run: Any, *args: Any, **kwargs: Any) -> Any:
+        if self._agreement is not None and not self.trainer.interrupted:
+            self._agreement.advance(stride)
+            self._pace.report(self.trainer.global_step, is_pausing=reports)
+        return run(*args, **kwargs)
+
+    def _meet(self) -> list[bool]:
+        """Wait for all ranks, and return the signals that any has received."""
+        self._pace.wait(step := self.trainer.global_step)
+        return self.exchange.anywhere(self._notes, step)
+
+    def _react(self, resumable: Callable[[], AbstractContextManager[None]]) -> None:
+        assert self._agreement is not None
+        notes = self._meet()
+        with resumable():
+            if notes[Note.REQUEUE] and not self._was_requeued:
+                # Ranks that receive the signal later must not write a second checkpoint.
+                self._was_requeued, number = True, requeue_signal(self.trainer)
+                if number is not None and callable(handler := self._replaced.get(number)):
+                    handler(number, None)
+            if notes[Note.TERMINATE]:
+                mark_sigterm_received(self.trainer)
+                self._announce_stop("A rank received SIGTERM")
+                raise sigterm_exception(self.trainer)
+            if notes[Note.INTERRUPT]:
+                self._announce_stop("Ctrl-C")
+                raise KeyboardInterrupt
+        self._agreement.watch()
+
+    def _announce_stop(self, reason: str) -> None:
+        self.is_agreed, trainer = True, self.trainer
+        outlive_children(trainer.strategy)
+        text = f"{reason}; all {self.exchange.num_ranks} stop after step {trainer.global_step}."
+        if self._num_unstepped:
+            text += " The gradients that were accumulated since are not saved."
+        announce(trainer, type(trainer.strategy).__name__, "end", text)
+
+    # Signal handlers.
+
+    def _on_terminate(self, number: int, frame: Any) -> None:
+        launcher = self.trainer.strategy.launcher
+        if not self._notes[Note.TERMINATE] and launcher is not None:
+            launcher.kill(number)  # rank 0 started the others, which the scheduler may not know
+        self._notes[Note.TERMINATE] = True
+        if self._agreement is None:
+            mark_sigterm_received(self.trainer)
+        # Handlers that users set before the training; Lightning's own would communicate.
+        for handler in user_signal_handlers(self.trainer, self._replaced.get(signal.SIGTERM)):
+            handler(number, frame)
+
+    def _on_interrupt(self, number: int, frame: Any) -> None:
+        if self._notes[Note.INTERRUPT]:  # somebody does not want to wait, or a rank hangs
+            signal.default_int_handler(number, frame)
+        self._notes[Note.INTERRUPT] = True
+        rank_zero_info(
+            "Ctrl-C: all ranks will stop after the same batch; press it again to stop at once."
+        )
+
+    def _on_requeue(self, number: int, frame: Any) -> None:
+        self._notes[Note.REQUEUE] = True
+
+
+def has_failed(module: LightningModule | None, stop: SharedStop | None) -> bool:
+    """Tell whether the run was interrupted other than by a stop on which all ranks agreed."""
+    trainer = attached_trainer(module)
+    return trainer is not None and trainer.interrupted and not (stop and stop.is_agreed)
+
+
+def has_lost_ranks(launcher: object, filepath: object) -> bool:
+    """Tell whether this process has only started ranks that did not return, so that it would save step 0."""
+    failure = launcher.failure if isinstance(launcher, ProgressLauncher) else None
+    if isinstance(failure, Exception):  # after a signal, the ranks save
+        rank_zero_warn(
+            f"{filepath} was not saved: the ranks have failed, and this process does not have their progress. With "
+            "`start_method='popen'`, rank 0 saves its own."
+        )
+    return failure is not None
+
+
+def report_failure(error: BaseException, exchange: Collectives, stop: SharedStop | None) -> None:
+    """Abort the process groups and tell the other ranks why, unless they know."""
+    retire_groups()
+    if stop is not None and stop.is_agreed:
+        return  # its handlers stay until all ranks have saved
+    if stop is not None:
+        stop.remove()
+    if isinstance(error, ExchangeError):
+        return
+    reports = exchange.failure_reports
+    if is_failed_exchange(error):  # of Lightning or a metric: the cause lies on another rank
+        exchange.abort("could not finish a collective")
+        error.args = (f"{error} {reports.collect('something else')}",)
+    else:
+        # Published before the connections close, so that the others find it when they notice.
+        report = f"raised {type(error).__name__}: {error}"
+        reports.publish(report)
+        exchange.abort(report)
+        reports.linger()

@@ -1,0 +1,164 @@
+"""Agree on the batch before which all ranks react to a signal, and keep the ranks close enough to get there soon."""
+
+import atexit
+from collections.abc import Callable
+from datetime import timedelta
+from threading import Condition, Event
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from lightning_sgd.strategies._comm.collectives import Collectives, Purpose, place
+from lightning_sgd.strategies._comm.failures import raise_stray
+from lightning_sgd.strategies._comm.groups import ABORT_SECONDS, num_collectives
+from lightning_sgd.strategies._comm.in_flight import ThreadedWork, all_reduce_on_tree
+
+PAUSE, STEP, END = 2**20, 2**30, 2**61
+"""Strides of a position: a validation or checkpoint, an optimizer step, the end of training. A batch adds one."""
+
+POLL_SECONDS, MAX_POLLS_PER_SECOND = 0.02, 2000
+"""The shortest pause between a rank's requests to the store, and the most that all ranks make together."""
+
+RECONNECT_TIMEOUT = timedelta(seconds=5)
+"""A signaled rank gives up on a store whose host has died, well within a grace period."""
+
+
+class StopAgreement:
+    """Holds all ranks where none needs another, once a rank asks for a stop. Constructing it is a collective.
+
+    The rank sets a key in the store, which a thread of every rank polls. It takes a thread, because the rank itself may
+    be blocked in a round. Polling keeps a gateway from dropping the connection as idle.
+
+    From then on, ranks wait before a batch, while the threads compare them. A rank continues if it is behind another,
+    or if one that still runs has started a collective that it has not. The ranks agree once all wait at one position.
+
+    Args:
+        is_wanted: Whether this rank asks for a stop; also called in the thread.
+    """
+
+    def __init__(self, exchange: Collectives, is_wanted: Callable[[], bool]) -> None:
+        self._exchange, self._is_wanted = exchange, is_wanted
+        # The store outlives a run.
+        (run,) = max(exchange.gather_numbers([exchange.store.add("lightning_sgd/stop/runs", 1)]))
+        self._prefix, self._num_requests = f"lightning_sgd/stop/{run}", 0
+        self._changed, self._is_closed = Condition(), False
+        self._position = self._waits_at = 0  # `_waits_at` is 0 while this rank runs
+        self.advance(STEP)
+        # A connection of its own, so that the rank's requests do not queue behind those of the thread.
+        self._store: Any = exchange.store.clone()  # type: ignore[attr-defined]  # not in torch's stubs
+        self.watch()
+        atexit.register(self.close)  # a thread that returns from torch while Python exits aborts it
+
+    def watch(self) -> None:
+        """Await the next request; training continues after SLURM's signal, and may get another."""
+        self._num_requests += 1
+        self._needed: list[int] = []  # the position and the collectives that all ranks must reach
+        self._has_ended, self._wake = False, Event()
+        self._thread = ThreadedWork(self._run, after=[])
+
+    def advance(self, stride: int) -> None:
+        """Move to the next multiple of a stride. All ranks do so equally often, except for batches."""
+        with self._changed:
+            self._position += stride - self._position % stride
+            if stride > 1:
+                self._offset = self._position - num_collectives([self._exchange.world])
+
+    def is_due(self, step: int, *, is_validating: bool = False) -> bool:
+        """Tell whether all ranks stop here. This blocks only after a request, and at the end of training."""
+        if not (self._needed or self._has_ended or self._position >= 2 * END or self._is_wanted()):
+            return False
+        self._exchange.wait_for_device(step)  # where a collective may lack another rank
+        with self._changed, self._exchange.timed(Purpose.STATE, step):
+            # A validation is repeated, so it does not matter how far each rank has come.
+            self._waits_at = self._position - is_validating * (self._position % PAUSE)
+            self._wake.set()
+            seconds = self._exchange.timeout.total_seconds() + ABORT_SECONDS
+            self._changed.wait_for(lambda: self._has_ended or not self._held_at(), seconds)
+            is_held, self._waits_at = self._held_at(), 0
+            if is_held or self._has_ended:
+                self._thread.wait(ABORT_SECONDS)
+        return self._has_ended
+
+    def close(self) -> None:
+        """End the thread without an answer to the others."""
+        atexit.unregister(self.close)
+        self._is_closed = True
+        self._wake.set()
+        self._thread.join(ABORT_SECONDS)
+
+    def _reached(self) -> int:
+        """Return the start of the step or pause, plus the collectives in the default group since."""
+        return self._offset + num_collectives([self._exchange.world])
+
+    def _held_at(self) -> int:
+        """Return the position at which this rank waits; 0 if it runs, or must continue."""
+        position, reached = self._needed or (0, 0)
+        return self._waits_at if self._position >= position and self._reached() >= reached else 0
+
+    def _run(self) -> None:
+        pause = max(POLL_SECONDS, self._exchange.num_ranks / MAX_POLLS_PER_SECOND)
+        try:
+            while not (self._is_closed or self._position >= 2 * END or self._is_requested()):
+                self._wake.wait(pause)
+            self._needed = [0, 0]
+            while not (self._is_closed or self._compare()):
+                self._wake.wait(POLL_SECONDS)
+                self._wake.clear()
+        finally:
+            with self._changed:
+                self._has_ended = True
+                self._changed.notify_all()
+
+    def _compare(self) -> bool:
+        """Tell whether all ranks wait at one position. Only the result can let a waiting rank continue."""
+        with self._changed:
+            held = self._held_at()
+            # The maximum of −held is minus the earliest position, or 0 if any rank runs.
+            mine = [held, 0, -held] if held else [self._position, self._reached(), 0]
+        found = torch.tensor(mine, device="cpu")
+        all_reduce_on_tree(found, torch.maximum, self._exchange.messages, tag=1)
+        with self._changed:
+            *self._needed, earliest = found.tolist()
+            self._changed.notify_all()
+        return bool(self._needed[0] == -earliest)
+
+    def _is_requested(self) -> bool:
+        key = f"{self._prefix}/{self._num_requests}"
+        try:
+            if self._is_wanted():
+                self._store.add(key, 1)  # unlike `set`, it fails if the request does not arrive
+            return bool(self._store.check([key]))
+        except dist.DistNetworkError:
+            self._store.set_timeout(RECONNECT_TIMEOUT)
+        try:
+            self._store = self._store.clone()
+        except dist.DistError:
+            if self._is_wanted():  # otherwise training goes on, and the network may come back
+                raise
+        return False
+
+
+class Pace:
+    """Keeps ranks less than two intervals of steps apart: each reports, and waits for the previous reports."""
+
+    def __init__(self, exchange: Collectives, interval: int | None) -> None:
+        self._exchange, self._interval, self.num_steps = exchange, interval, 0
+        self._pending: tuple[bool, Callable[[], list[int]]] | None = None
+
+    def report(self, step: int, *, is_pausing: bool = False) -> None:
+        """Report the intervals that have passed, and a pause, or a rank that trains on would wait until the timeout."""
+        if self._interval:
+            num_due, self.num_steps = divmod(self.num_steps, self._interval)
+            for kind in [False] * num_due + [True] * is_pausing:
+                self.wait(step)
+                ranks = torch.full((2,), -1, device="cpu")  # one that trains, and one that pauses
+                ranks[int(kind)] = self._exchange.rank
+                self._pending = kind, self._exchange.start_numbers(ranks, step)
+
+    def wait(self, step: int, *, if_due: bool = False) -> None:
+        """Wait for the last reports; raise if a rank has left the training, and so will not report again."""
+        if self._pending is not None and self.num_steps >= if_due * (self._interval or 0):
+            (kind, receive), self._pending = self._pending, None
+            if (peer := receive()[not kind]) >= 0:
+                raise_stray(self._exchange, peer, place(Purpose.STATE, step))
