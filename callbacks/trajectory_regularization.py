@@ -21,11 +21,6 @@ from lightning_sgd._run._message import detail
 from lightning_sgd._run.log import announce
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.protocols import refuse_cut_gradients
-from lightning_sgd.callbacks._training.scheduled_lrs import (
-    keep_scheduled_lrs,
-    restore_lr,
-    scheduled_lrs,
-)
 from lightning_sgd.functional.optim.tra import (
     InnerDecay,
     inner_step_size,
@@ -35,6 +30,7 @@ from lightning_sgd.functional.optim.tra import (
 )
 from lightning_sgd.optimizers._anchor_check import AnchorCheck
 from lightning_sgd.optimizers._frozen import drop_stale_gradients, note_applied_gradients
+from lightning_sgd.optimizers._overrides import override, restore, scheduled_lrs
 from lightning_sgd.optimizers._stages import StagedOptimizer, check_stages
 from lightning_sgd.optimizers._tensors import refuse_sharded, refuse_sparse
 
@@ -211,13 +207,13 @@ class TrajectoryRegularization(TrainerCallback):
         loop.set_inner_lr(self.inner_lr_decay)
 
     def _after_step(self, loop: InnerLoop, *_: Any) -> None:
-        restore_lr(loop.optimizer)
+        restore(loop.optimizer)
         note_applied_gradients(loop.optimizer)
         loop.advance(self.inner_steps)
 
     def _release(self) -> None:
         for loop in self._loops:
-            restore_lr(loop.optimizer)
+            restore(loop.optimizer)
         for handle in self._handles:
             handle.remove()
         self._handles = []
@@ -285,10 +281,10 @@ class InnerLoop:
                 torch._foreach_copy_(grads, pulled)
 
     def set_inner_lr(self, inner_lr_decay: InnerDecay) -> None:
-        """Set the learning rates of this position, until :func:`restore_lr`."""
-        keep_scheduled_lrs(self.optimizer)
-        for group in self.optimizer.param_groups:
-            group["lr"] = inner_step_size(group["lr"], self.position, inner_lr_decay)
+        """Set the learning rates of this position, until :func:`restore`."""
+        lrs = (group["lr"] for group in self.optimizer.param_groups)
+        settings = [{"lr": inner_step_size(lr, self.position, inner_lr_decay)} for lr in lrs]
+        override(self.optimizer, settings)
 
     def advance(self, inner_steps: int) -> None:
         """Count an optimizer step."""

@@ -249,7 +249,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
     def _synchronize(self, replica: OptimizerParameters, fragment: int) -> None:
         assert self.common_model is not None
         is_last = fragment == self.fragments - 1
-        is_plain = self.fragments == 1 and self._rounds[replica.index].origin is None
+        is_plain = self.fragments == 1 and not self._rounds.has_origin
         # With a period of one, the next optimizer must find equal weights, as under DDP.
         if is_plain and (replica.num_since == 1 or not self._rounds.has_joint(replica)):
             meter = self._rounds[replica.index].meter
@@ -276,8 +276,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
 
     def shared_state(self) -> dict[str, Any]:
         """Return the states of the outer optimizers."""
-        has_outer = self.make_outer is not None or self.compression is not None or self._compensates
-        return self._rounds.shared_state("outer" if has_outer else None)
+        return self._rounds.shared_state("outer" if self._rounds.has_origin else None)
 
     def load_shared_state(self, state: dict[str, Any]) -> None:
         """Restore the states of the outer optimizers."""

@@ -28,7 +28,6 @@ from lightning_sgd._run.log import announce, log_metrics
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd._tensors.samples import batch_size_of, loader_batch_size
-from lightning_sgd.callbacks._training.scheduled_lrs import keep_scheduled_lrs, restore_lr
 from lightning_sgd.callbacks.batch_size_doubling.growth import (
     Growth,
     can_switch,
@@ -50,6 +49,7 @@ from lightning_sgd.data.effective_batch import (
     samples_per_step,
 )
 from lightning_sgd.functional.noise.noise_scale import steps_ratio
+from lightning_sgd.optimizers._overrides import override, restore
 
 if TYPE_CHECKING:
     from torch.utils.hooks import RemovableHandle
@@ -474,9 +474,7 @@ class BatchSizeDoubling(TrainerCallback):
         self._log(trainer)
 
     def _scale_lr(self, optimizer: Optimizer, *_: Any) -> None:
-        keep_scheduled_lrs(optimizer)
-        for group in optimizer.param_groups:
-            group["lr"] = group["lr"] * self._lr_factor
+        override(optimizer, [{"lr": x["lr"] * self._lr_factor} for x in optimizer.param_groups])
 
     def _log(self, trainer: Trainer) -> None:
         values = dict(zip(self.metric_keys, (self.batch_size, self._lr_factor), strict=True))
@@ -487,7 +485,7 @@ class BatchSizeDoubling(TrainerCallback):
             handle.remove()
         self._handles = []
         for optimizer in trainer.optimizers:
-            restore_lr(optimizer)
+            restore(optimizer)
         if self._growth is not None:
             trainer.accumulate_grad_batches = self._accumulated
         if self._data is not None:
@@ -510,7 +508,7 @@ class BatchSizeDoubling(TrainerCallback):
 
 
 def _restore_lr(optimizer: Optimizer, *_: Any) -> None:
-    restore_lr(optimizer)
+    restore(optimizer)
 
 
 def _batch_limit(trainer: Trainer) -> float:

@@ -5,21 +5,14 @@ from __future__ import annotations
 from typing import cast
 
 from lightning.fabric.plugins import ClusterEnvironment
-from lightning.pytorch import LightningModule, Trainer
-from lightning.pytorch.plugins import Precision
+from lightning.pytorch import Trainer
 from lightning.pytorch.strategies import ParallelStrategy, Strategy
-from torch.optim import Optimizer
 
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import require
 
 AFTER_CLOSURE_HOOK = "_after_closure"
 """Method of a precision plugin that is called with module and optimizer between the backward pass and the update."""
-
-
-def run_after_closure(plugin: Precision, module: LightningModule, optimizer: Optimizer) -> None:
-    """Run ``on_before_optimizer_step`` and gradient clipping, bypassing a patch of the instance."""
-    require(type(plugin), AFTER_CLOSURE_HOOK)(plugin, module, optimizer)
 
 
 def cluster_environment(trainer: Trainer) -> ClusterEnvironment:

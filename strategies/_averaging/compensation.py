@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 
 from lightning_sgd._inputs.validation import warn_no_effect
 from lightning_sgd._run.random_states import random_states_kept
+from lightning_sgd.optimizers._overrides import override, restore
 
 LR, GRADIENT, DECAY = 1e-3, 1e-3, 0.5
 NUM_STEPS = 8  # RAdam normalizes from the sixth on
@@ -25,7 +26,7 @@ _PLAIN = {"capturable": False, "fused": False}
 _Settings = dict[str, Any]
 
 
-class Step(Enum):
+class Kind(Enum):
     """The kind of step that a parameter group takes."""
 
     PROPORTIONAL = auto()  # to the gradient
@@ -45,7 +46,7 @@ class ProbeError(Exception):
     """An optimizer cannot be probed, or its step cannot be scaled."""
 
 
-def probe(optimizer: Optimizer) -> list[Step]:
+def probe(optimizer: Optimizer) -> list[Kind]:
     """Return the kind of step of each parameter group; the optimizer and the random generators stay as they are."""
     for inner in vars(optimizer).values():  # of a wrapper such as Lookahead
         is_other = isinstance(inner, Optimizer) and inner is not optimizer
@@ -61,7 +62,7 @@ def probe(optimizer: Optimizer) -> list[Step]:
             warnings.simplefilter("ignore")
             run, decaying = (
                 partial(_last_steps, optimizer, build, device),
-                Step.NORMALIZED_WITH_DECAY,
+                Kind.NORMALIZED_WITH_DECAY,
             )
             try:
                 runs = [run(**each) for each in variants]
@@ -71,21 +72,21 @@ def probe(optimizer: Optimizer) -> list[Step]:
             if all(isinstance(group["lr"], Tensor) for group in groups):
                 with suppress(Exception), torch.compiler.set_stance("force_eager"):
                     run(decay=torch.tensor(DECAY).as_subclass(_NoCondition))
-                    decaying = Step.NORMALIZED_WITH_TENSOR_DECAY
+                    decaying = Kind.NORMALIZED_WITH_TENSOR_DECAY
             return [_classify(decaying, *steps) for steps in zip(*runs, strict=True)]
     raise ProbeError(f"a small copy of it raised {failure!r}") from failure
 
 
 def _classify(
-    decaying: Step, plain: Tensor, steeper: Tensor, doubled: Tensor, decayed: Tensor
-) -> Step:
+    decaying: Kind, plain: Tensor, steeper: Tensor, doubled: Tensor, decayed: Tensor
+) -> Kind:
     if steeper.norm() > 10**0.5 * plain.norm():
-        return Step.PROPORTIONAL
+        return Kind.PROPORTIONAL
     if not (doubled - 2 * plain).norm() < 0.1 * plain.norm():
         raise ProbeError("its step is not proportional to the `lr` of its parameter groups")
     decay = LR * DECAY * _pattern(plain.shape, 0)
     is_decoupled = (plain - decayed - decay).norm() < 0.1 * decay.norm()
-    return decaying if is_decoupled else Step.NORMALIZED
+    return decaying if is_decoupled else Kind.NORMALIZED
 
 
 def _last_steps(
@@ -162,17 +163,16 @@ class ScaledStep:
 
     def __init__(self, optimizer: Optimizer) -> None:
         self.optimizer = optimizer
-        self._kinds: list[Step] = []
-        self._replaced: list[tuple[dict[str, Any], str, Any, Any]] = []
+        self._kinds: list[Kind] = []
         self._lrs: dict[tuple[int, torch.device], Tensor] = {}
 
-    def kinds(self, *, warns: bool = True) -> list[Step]:
+    def kinds(self, *, warns: bool = True) -> list[Kind]:
         """Return the kind of step of each parameter group, probed whenever their number has changed."""
         if len(self._kinds) != (num_groups := len(self.optimizer.param_groups)):
             try:
                 self._kinds = probe(self.optimizer)
             except ProbeError as error:
-                self._kinds = [Step.PROPORTIONAL] * num_groups
+                self._kinds = [Kind.PROPORTIONAL] * num_groups
                 if warns:
                     warn_no_effect(
                         f"`lr_compensation` has no effect on {type(self.optimizer).__name__}, because {error}. If it "
@@ -183,38 +183,33 @@ class ScaledStep:
 
     def normalizes(self, *, warns: bool = True) -> bool:
         """Tell whether any parameter group normalizes its step."""
-        return any(kind != Step.PROPORTIONAL for kind in self.kinds(warns=warns))
+        return any(kind != Kind.PROPORTIONAL for kind in self.kinds(warns=warns))
 
     def describe(self) -> str:
         """Say what the probe has decided."""
         name, kinds = type(self.optimizer).__name__, self.kinds()
         if not self.normalizes():
             return f"not compensated for {name}"
-        count = len(kinds) - kinds.count(Step.PROPORTIONAL)
+        count = len(kinds) - kinds.count(Kind.PROPORTIONAL)
         return f"compensated for {name}" + f" in {count} of {len(kinds)} groups" * (
             count < len(kinds)
         )
 
-    def scale(self, factor: float, kinds: Sequence[Step] | None = None) -> None:
-        """Scale all groups until :meth:`restore`; given their kinds, only normalized steps, and not their decay."""
-        self.restore()
-        groups = self.optimizer.param_groups
-        for index, kind in enumerate(kinds or [Step.NORMALIZED] * len(groups)):
+    def scale(self, factor: float, kinds: Sequence[Kind] | None = None) -> Callable[[], None]:
+        """Scale all groups, and return what undoes it; given their kinds, only normalized steps, without decay."""
+        groups, settings = self.optimizer.param_groups, []
+        for index, kind in enumerate(kinds or [Kind.NORMALIZED] * len(groups)):
             group = groups[index]
-            values = {} if kind == Step.PROPORTIONAL else {"lr": group["lr"] * factor}
+            values = {} if kind == Kind.PROPORTIONAL else {"lr": group["lr"] * factor}
             if isinstance(lr := values.get("lr"), Tensor) and not lr.requires_grad:
                 # At one address, for CUDA graphs. Not in the user's tensor, which groups may share.
                 values["lr"] = self._lrs.setdefault((index, lr.device), lr).copy_(lr)
-            if kind in (Step.NORMALIZED_WITH_DECAY, Step.NORMALIZED_WITH_TENSOR_DECAY):
+            if kind in (Kind.NORMALIZED_WITH_DECAY, Kind.NORMALIZED_WITH_TENSOR_DECAY):
                 values["weight_decay"] = group["weight_decay"] / factor
-            if kind == Step.NORMALIZED_WITH_TENSOR_DECAY:  # each new float would be compiled anew
+            if kind == Kind.NORMALIZED_WITH_TENSOR_DECAY:  # each new float would be compiled anew
                 values["weight_decay"] = torch.as_tensor(values["weight_decay"])
-            self._replaced += [(group, key, group[key], x) for key, x in values.items()]
-            group.update(values)
-
-    def restore(self) -> None:
-        """Put the user's values back, unless a hook of the optimizer has set others since."""
-        for group, key, old, new in self._replaced:
-            if group[key] is new:
-                group[key] = old
-        self._replaced = []
+            settings.append(values)
+        # A hook of the optimizer may set the next learning rate.
+        return partial(
+            restore, self.optimizer, override(self.optimizer, settings), keeps_writes=True
+        )

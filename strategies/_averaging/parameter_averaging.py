@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from abc import ABC
 from collections.abc import Collection, Mapping, Sequence
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -35,6 +34,7 @@ from lightning_sgd.functional.distributed.outer_optimizer import (
 )
 from lightning_sgd.functional.distributed.quantization import Compression
 from lightning_sgd.functional.distributed.traffic import PeakBytes
+from lightning_sgd.strategies._averaging.compensation import ScaledStep
 from lightning_sgd.strategies._averaging.mean_model import (
     BufferPolicy,
     MeanModel,
@@ -47,10 +47,10 @@ from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import short_hash
 from lightning_sgd.strategies._comm.finite_means import FiniteCounterparts, NonFiniteError, count
 from lightning_sgd.strategies._comm.replica_groups import Counterparts, ReplicaGroup
+from lightning_sgd.strategies._core.step import Phase, Step
 from lightning_sgd.strategies._core.unwrapped import InitialWeights, StartMethod, UnwrappedStrategy
 from lightning_sgd.strategies._guards.optimizer_checks import MasterWeightCheck, SharedUpdateCheck
 from lightning_sgd.strategies._guards.reload_watch import ReloadWatch
-from lightning_sgd.strategies._guards.requirements import replica_of
 from lightning_sgd.strategies._weights.agreement import verify_trainable
 from lightning_sgd.strategies._weights.hook_edits import FollowedBuffers
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters
@@ -58,7 +58,6 @@ from lightning_sgd.strategies._weights.replica_layout import refuse_other_shards
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
-    from torch.optim import Optimizer
 
 __all__ = ["InitialWeights", "ParameterAveragingStrategy", "StartMethod"]
 
@@ -81,6 +80,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     drift_correction = False
     _compensates = False  # for the shortening that the rounds measure
     _has_changed = False  # whether this step has frozen or unfrozen a layer
+    _clipping: UserClipping | None = None
     warmup_steps = 0
     fragments = 1
     _takes_shards = True
@@ -97,8 +97,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         remedy = "The default is 'keep'."
         expect_one_of(optimizer_state, OptimizerStatePolicy, "optimizer_state", remedy)
         self.buffer_policy, self.state_policy = buffers, optimizer_state
-        self._rounds, self._clipping = Rounds([], RoundSettings()), UserClipping()
-        self._peak_bytes = PeakBytes()
+        self._rounds, self._peak_bytes = Rounds([], RoundSettings()), PeakBytes()
 
     def _set_rounds(
         self,
@@ -233,22 +232,20 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         return {key: norm}
 
     @property
-    def _replaces_all_reduce(self) -> bool:
+    def replaces_all_reduce(self) -> bool:
         if self._layout.inside is not None and not self._layout.is_sharded:
             return True
         return self.num_replicas > 1 and any(r.num_steps < self.warmup_steps for r in self.replicas)
 
-    def training_step(self, *args: Any, **kwargs: Any) -> Any:
-        """Return the loss; parameters that several optimizers hold are averaged after all steps of the batch."""
+    def _defer_joint_round(self) -> None:
         self._rounds.is_in_batch = True
-        output = super().training_step(*args, **kwargs)
+
+    def _run_joint_round(self) -> None:
+        """Average the parameters that several optimizers hold, after all steps of the batch."""
         self._rounds.is_in_batch = False
         if self._rounds.is_joint_due:
-            self._before_round(samples=True)
-            self._rounds.synchronize_joint()
-            self._note_step()
+            self._step.run_late_round(self._rounds.synchronize_joint)
             self._peak_bytes.end_step(self.traffic)
-        return output
 
     def before_step(self, replica: OptimizerParameters) -> None:
         """Average the gradients inside the replica, unless FSDP2 has; during the warm-up, also between replicas.
@@ -256,25 +253,19 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         After the warm-up, correct them for drift.
         """
         self._peak_bytes.begin_step(self.traffic)
-        limit = self._clipping.take(replica)
         if self._layout.inside is not None and not self._layout.is_sharded:
             average_inside(self._layout.inside, replica)
         if replica.num_steps < self.warmup_steps and self._peers is not None:
-            average_gradients(self._peers, replica)
-        elif self._rounds.corrections:
-            self._rounds.corrections[replica.index].apply(self._trainer, limit)
-        if limit is not None:
-            self.precision_plugin.clip_gradients(replica.optimizer, *limit)
+            average_gradients(self._peers, replica, self._step)
+        elif self._clipping is not None:
+            self._rounds.corrections[replica.index].apply(self._trainer, self._clipping.limit)
 
     @property
     def _needs_equal_start(self) -> bool:
         """Whether the method assumes equal initial weights; plain averaging does not."""
-        has_origin = (
-            self.make_outer is not None or self.compression is not None or self._compensates
-        )
-        return has_origin or self.warmup_steps > 0 or self._replica_size > 1
+        return self._rounds.has_origin or self.warmup_steps > 0 or self._replica_size > 1
 
-    def _is_empty_step(self, replica: OptimizerParameters) -> bool:
+    def is_empty_step(self, replica: OptimizerParameters) -> bool:
         """Tell whether no rank has a gradient, unless training never had any; only ranks without one wait."""
         if skips_backward(self._trainer):
             return True
@@ -287,7 +278,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             roll_call.pass_step(is_quiet=True)
         return is_empty and not roll_call.find_absent()
 
-    def _after_empty_step(self, replica: OptimizerParameters) -> None:
+    def after_empty_step(self, replica: OptimizerParameters) -> None:
         """Expect different weights, since such a step follows the loading of each rank's own average."""
         replica.is_shared = False
 
@@ -321,18 +312,30 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         if self._layout.is_sharded:
             refuse_on_shards(self.make_outer)
         self._rounds, self._peak_bytes = self._make_rounds(), PeakBytes()
+        self._scaled_steps: dict[OptimizerParameters, ScaledStep] = {}
+        step, self._clipping = self._step, None
         if self._rounds.corrections:
-            self._clipping.attach(self._trainer, self.replicas, self.warmup_steps)
+            self._clipping = UserClipping(step, self._trainer, self.warmup_steps)
+        step.join(Phase.BEFORE_UPDATE, self._follow_origins)
+        if self._is_compensating:
+            # A checkpoint may be of more replicas.
+            self._largest_factor = math.sqrt(self.num_replicas)
+            step.join(Phase.UPDATE, self._compensate)
+        if len(self.replicas) > 1:
+            step.join(Phase.BATCH_START, self._defer_joint_round)
+            step.join(Phase.AFTER_TRAINING_STEP, self._run_joint_round)
 
     def take_over(self, replica: OptimizerParameters) -> None:
         """Watch the first steps of an optimizer for master weights, and for updates that it sends to other ranks."""
-        name = type(self).__name__
+        name, step = type(self).__name__, self._step
+        self._scaled_steps[replica] = ScaledStep(replica.optimizer)
         if self._overwrites_weights and self.is_global_zero:
-            replica.on_step.append(MasterWeightCheck(name, combines_state=self._combines_state))
+            copies = MasterWeightCheck(name, combines_state=self._combines_state)
+            step.join(Phase.AFTER_UPDATE, copies.compare, replica)
         if self.exchange is not None and self.num_replicas > 1:
-            replica.on_step.append(
-                SharedUpdateCheck(name, self.exchange, replica, self.warmup_steps).compare
-            )
+            updates = SharedUpdateCheck(name, self.exchange, step.scope, self.warmup_steps)
+            step.join(Phase.UPDATE, updates.watch, replica)
+            step.join(Phase.AFTER_UPDATE, updates.compare, replica)
 
     @property
     def _has_state(self) -> bool:
@@ -354,7 +357,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         return self.make_outer is not None or any(each.is_delayed for each in self._rounds)
 
     @property
-    def _has_gradient_state(self) -> bool:
+    def has_gradient_state(self) -> bool:
         return bool(self._rounds.corrections)
 
     def uses_earlier_weights(self, replica: OptimizerParameters) -> bool:
@@ -370,11 +373,11 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             replica.is_shared &= not differ
 
     def teardown(self) -> None:
-        """Free the buffers, and restore the methods of the precision plugin."""
-        self._clipping.detach()
+        """Free the buffers."""
+        self._clipping = None
         super().teardown()
 
-    def _update_replica(self, replica: OptimizerParameters) -> None:
+    def follow_parameters(self, replica: OptimizerParameters) -> None:
         """Follow frozen and unfrozen layers, and check that all ranks do: rounds need equally long buffers."""
         before = replica.tensors
         replica.update()
@@ -395,9 +398,13 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         verify_trainable(self.exchange, self._module, replica.tensors)
         self.common_model.settle(replica, before, self._module)
 
+    def _follow_origins(self, replica: OptimizerParameters) -> None:
+        if replica.num_steps >= self.warmup_steps and not self._rounds.have_begun:
+            self._begin_origins(replica, self._rounds.without_origin(replica))
+
     def _begin_origins(self, replica: OptimizerParameters, new: list[Tensor]) -> None:
         """Give all ranks the same origin, also of parameters that each has initialized or perturbed by itself."""
-        is_equal = not (self._has_changed or self._has_step_hooks)
+        is_equal = not (self._has_changed or self._step.has_hooks)
         is_equal = not new or (is_equal and {*self._module.parameters()}.issuperset(new))
         if not is_equal and self.exchange is not None and self._peers is not None:
             mine = short_hash(str(self.exchange.checksums(new)).encode())
@@ -420,22 +427,16 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         return self._compensates and self.num_replicas > 1
 
     def _lr_factor(self, replica: OptimizerParameters) -> float:
-        # A checkpoint may be of more replicas.
-        return min(self._rounds.meter_of(replica).factor, math.sqrt(self.num_replicas))
+        return min(self._rounds.meter_of(replica).factor, self._largest_factor)
 
-    def before_update(self, optimizer: Optimizer) -> None:
-        """Let the origins follow the parameters, and scale the learning rate for this update."""
-        replica = replica_of(optimizer, self.replicas)
-        if replica.num_steps >= self.warmup_steps:
-            self._begin_origins(replica, self._rounds.without_origin(replica))
-        super().before_update(optimizer)
-        if self._is_compensating:
-            replica.scaled_step.scale(self._lr_factor(replica), replica.scaled_step.kinds())
+    def _compensate(self, replica: OptimizerParameters) -> None:
+        scaled = self._scaled_steps[replica]
+        self._step.scope.callback(scaled.scale(self._lr_factor(replica), scaled.kinds()))
 
     def _describe_compensation(self) -> str:
         if not self._is_compensating:
             return ""
-        decisions = dict.fromkeys(replica.scaled_step.describe() for replica in self.replicas)
+        decisions = dict.fromkeys(each.describe() for each in self._scaled_steps.values())
         return f"learning rate {', '.join(decisions)}; "
 
     def _introduction(self) -> str:
@@ -445,16 +446,14 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     def _compensation_metrics(self) -> dict[str, float]:
         if not self._is_compensating:
             return {}
-        factors = [self._lr_factor(each) for each in self.replicas if each.scaled_step.normalizes()]
+        factors = [self._lr_factor(x) for x in self.replicas if self._scaled_steps[x].normalizes()]
         return {"comm/lr_factor": max(factors, default=1.0)}
 
     def _advise_compensation(self) -> str:
         """Give the factor for the closing message, if the compensation is off and would have mattered."""
         for each in () if self._compensates or not self.is_global_zero else self._rounds:
-            factor, step = (
-                shortening(each.meter.read(), self.num_replicas),
-                each.replica.scaled_step,
-            )
+            factor = shortening(each.meter.read(), self.num_replicas)
+            step = self._scaled_steps[each.replica]
             # Nobody has asked to run a foreign optimizer, which may communicate or have other side effects.
             is_safe = type(step.optimizer).__module__.startswith(("torch.optim.", "lightning_sgd."))
             if factor and factor >= 1.2 and is_safe and step.normalizes(warns=False):
@@ -513,7 +512,7 @@ def average_inside(inside: ReplicaGroup, replica: OptimizerParameters) -> None:
 
 
 @torch.no_grad()
-def average_gradients(exchange: Collectives, replica: OptimizerParameters) -> None:
+def average_gradients(exchange: Collectives, replica: OptimizerParameters, step: Step) -> None:
     """Average the gradients of all replicas, as DDP does, during the warm-up.
 
     A missing gradient counts as zero, unless it is missing on all ranks; then it stays missing.
@@ -532,16 +531,16 @@ def average_gradients(exchange: Collectives, replica: OptimizerParameters) -> No
         exchange.all_reduce_mean(flat, Purpose.GRADIENTS, replica.num_steps)
     except NonFiniteError as error:  # a GradScaler or a hook may still discard these gradients
         replica.flat.pack()
-        replica.on_step.append(partial(_undo_unless_finite, error))
+
+        def undo_unless_finite(_: object, cause: Exception = error) -> bool:
+            kept = replica.flat
+            if count(kept.tensors, [torch.isfinite]) != count(kept.views, [torch.isfinite]):
+                kept.unpack()
+                raise cause
+            return True
+
+        step.join(Phase.AFTER_UPDATE, undo_unless_finite, replica)
     flat.unpack()
     if any(p.grad is None for p in params):
         for param, gradient, share in zip(params, gradients, used.tolist(), strict=True):
             param.grad = gradient if share else None
-
-
-def _undo_unless_finite(error: NonFiniteError, replica: OptimizerParameters) -> None:
-    replica.on_step.pop()
-    flat = replica.flat
-    if count(flat.tensors, [torch.isfinite]) != count(flat.views, [torch.isfinite]):
-        flat.unpack()
-        raise error

@@ -281,6 +281,8 @@ class Rounds:
 
     Attributes:
         is_in_batch: Whether :meth:`synchronize_joint` will be called at the end of the batch.
+        has_origin: Whether the rounds keep the weights at which they began, as :class:`Round` has decided.
+        has_state: Whether a boundary depends on more than the present weights.
     """
 
     def __init__(
@@ -306,6 +308,8 @@ class Rounds:
             for replica in replicas
             if settings.drift_correction and isinstance(peers := settings.peers, Counterparts)
         ]
+        self.has_origin = any(each.origin is not None for each in self._own)
+        self.has_state = self.has_origin or bool(self.corrections)
 
     def __iter__(self) -> Iterator[Round]:
         yield from self._own
@@ -335,6 +339,15 @@ class Rounds:
         own = self._own[replica.index]
         return (own if own.tensors else self._joint or own).meter
 
+    @property
+    def have_begun(self) -> bool:
+        """Whether :meth:`begin_step` has nothing to do."""
+        return self._is_split and all(
+            each._began_finite is not None and same_tensors(each.tensors, list(each.origin.weights))
+            for each in (*self._own, self._joint)
+            if each is not None and each.origin is not None
+        )
+
     def without_origin(self, replica: OptimizerParameters) -> list[Tensor]:
         """Return the parameters that lack the origin that their round needs."""
         mine = (x for x in self if x.replica is replica or x is self._joint)
@@ -362,11 +375,6 @@ class Rounds:
             replica.restart(reloaded)
         for correction in self.corrections:
             correction.restart(reloaded)
-
-    @property
-    def has_state(self) -> bool:
-        """Whether a boundary depends on more than the present weights."""
-        return bool(self.corrections) or any(each.origin is not None for each in self)
 
     def synchronize(self, replica: OptimizerParameters, fragment: int) -> None:
         """Act at a boundary of an optimizer; all ranks call this together."""

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from lightning.pytorch.utilities import GradClipAlgorithmType
 
 from lightning_sgd._inputs.validation import warn_at_user_line
-from lightning_sgd._lightning.patches import Patches
 from lightning_sgd.optimizers._versions import Version
+from lightning_sgd.strategies._core.step import Phase, Step
 from lightning_sgd.strategies._guards.gradient_hooks import user_hooks
 
 if TYPE_CHECKING:
@@ -24,41 +24,30 @@ class UserClipping:
     """Defers ``clip_gradients`` calls between backward pass and step, and warns of other edits there.
 
     Corrections of gradients that are clipped already only balance the clipped gradients, which leaves the drift.
+
+    Attributes:
+        limit: The threshold and algorithm that this step applies after the correction, if any.
     """
 
-    def __init__(self) -> None:
-        self._patches = Patches()
-        self.detach()
+    limit: tuple[float, GradClipAlgorithmType] | None = None
 
-    def attach(
-        self, trainer: Trainer, replicas: Sequence[OptimizerParameters], warmup_steps: int
-    ) -> None:
-        """Watch a run, if user code can run between its backward passes and steps."""
-        self.detach()
+    def __init__(self, step: Step, trainer: Trainer, warmup_steps: int) -> None:
         hooks = user_hooks(trainer, ["on_after_backward", "optimizer_step"])
         if trainer.lightning_module.automatic_optimization and not hooks:
-            return
-        plugin, self._replicas, self._warmup_steps = (
-            trainer.precision_plugin,
-            replicas,
-            warmup_steps,
-        )
-        self._warns = trainer.is_global_zero
-        self._patches.wrap(plugin, "pre_backward", self._before_backward)
-        self._patches.wrap(plugin, "post_backward", self._after_backward)
-        if getattr(plugin, "scaler", None) is None:  # else the threshold is one of scaled gradients
-            self._patches.wrap(plugin, "clip_gradients", self._clip)
-
-    def detach(self) -> None:
-        """Restore the methods of the precision plugin."""
-        self._patches.remove()
-        self._replicas, self._warmup_steps, self._warns = (), 0, False
+            return  # no user code runs between the backward pass and the step
+        self._replicas, self._warmup_steps = step.method.replicas, warmup_steps
+        self._plugin, self._warns = trainer.precision_plugin, trainer.is_global_zero
         # By replica, from a backward pass to the step.
         self._versions: dict[OptimizerParameters, dict[Tensor, Version]] = {}
         self._deferred: dict[OptimizerParameters, partial[None]] = {}
+        step.join(Phase.GRADIENTS_READY, self._take)
+        step.join(Phase.BEFORE_HOOKS, self._apply)
+        step.patches.wrap(self._plugin, "pre_backward", self._before_backward)
+        step.patches.wrap(self._plugin, "post_backward", self._after_backward)
+        if getattr(self._plugin, "scaler", None) is None:  # else it clips scaled gradients
+            step.patches.wrap(self._plugin, "clip_gradients", self._clip)
 
-    def take(self, replica: OptimizerParameters) -> tuple[float, GradClipAlgorithmType] | None:
-        """Return the threshold and algorithm that this step must apply after the correction, if any."""
+    def _take(self, replica: OptimizerParameters) -> None:
         versions = self._versions.pop(replica, {})
         if self._warns and any(
             x.grad is not None and not v.matches(x.grad) for x, v in versions.items()
@@ -69,7 +58,11 @@ class UserClipping:
                 "correction: clip with `self.clip_gradients`, or in `on_before_optimizer_step`."
             )
         clip = self._deferred.pop(replica, None)
-        return None if clip is None else clip.args[1:]
+        self.limit = None if clip is None else clip.args[1:]
+
+    def _apply(self, replica: OptimizerParameters) -> None:
+        if self.limit is not None:
+            self._plugin.clip_gradients(replica.optimizer, *self.limit)
 
     def _before_backward(self, original: Callable[..., Any], *args: Any) -> Any:
         # What is clipped before it is complete cannot wait for the correction.

@@ -7,19 +7,18 @@ from typing import Any
 from lightning.pytorch import Trainer
 from lightning.pytorch.utilities import rank_zero_warn
 from torch.nn import Module
-from torch.optim import Optimizer
 
 from lightning_sgd._lightning.checkpoints import wrap_dump_checkpoint
 from lightning_sgd._lightning.patches import Patches
-from lightning_sgd._lightning.plugins import AFTER_CLOSURE_HOOK
 from lightning_sgd.functional.distributed.traffic import Traffic
 from lightning_sgd.strategies._checkpoints.contents import Checkpoint
 from lightning_sgd.strategies._checkpoints.leaves import map_leaves
 from lightning_sgd.strategies._checkpoints.saved_weights import SavedWeights
 from lightning_sgd.strategies._comm.finite_means import has_met_nan
 from lightning_sgd.strategies._core.common_model import CommonModel
-from lightning_sgd.strategies._core.method import Method
+from lightning_sgd.strategies._core.method import Family
 from lightning_sgd.strategies._stopping.open_validation import OpenValidation
+from lightning_sgd.strategies._stopping.stop_agreement import END, PAUSE
 from lightning_sgd.strategies._weights.hook_edits import warn_of_own_averages
 from lightning_sgd.strategies._weights.replica_layout import ReplicaLayout
 
@@ -29,15 +28,11 @@ class Evaluation:
 
     Lightning calls a strategy's hooks after those of the user, at both ends of a phase, so swaps in the two would not
     nest. The phases are wrapped instead.
-
-    Attributes:
-        is_updating: Whether an optimizer step or its round has begun to change the weights, and has not finished.
     """
 
-    def __init__(self, method: Method, layout: ReplicaLayout) -> None:
+    def __init__(self, method: Family, layout: ReplicaLayout) -> None:
         self.method, self.layout = method, layout
         self.is_active = self._has_warned = False
-        self.is_updating = False
         self._patches, self._final_traffic = Patches(), Traffic()
         self._validation: OpenValidation | None = None
 
@@ -51,12 +46,11 @@ class Evaluation:
         self._patches.wrap(trainer.fit_loop, "run", self._train)
         self._patches.wrap(trainer.fit_loop, "on_run_end", self._end_training)
         wrap_dump_checkpoint(self._patches, trainer, self._dump)
-        self._patches.wrap(trainer.precision_plugin, AFTER_CLOSURE_HOOK, self._begin_update)
 
     def detach(self) -> None:
         """Restore Lightning's methods."""
         self._patches.remove()
-        self.is_updating, self._validation = False, None
+        self._validation = None
 
     def count_final_average(self) -> None:
         """Add its traffic, after the hooks of the end of training."""
@@ -100,13 +94,13 @@ class Evaluation:
             written.gather_copied(checkpoint, own, self.layout.inside)
         return written.for_rank(checkpoint, own, common.identical)
 
-    def withholds(self, filepath: object) -> bool:
+    def withholds(self, filepath: object, *, is_updating: bool) -> bool:
         """Tell whether a checkpoint must not replace an earlier one, because a failure has spoiled the weights."""
         weights = [tensor for replica in self.method.replicas for tensor in replica.tensors]
         if not self.method.has_failed_rank:
             return False
         has_nan = has_met_nan(self.method.exchange, weights)
-        if not (has_nan or self.is_updating):
+        if not (has_nan or is_updating):
             return False
         how = "with a NaN or an infinity" if has_nan else "while it was updating the weights"
         rank_zero_warn(f"{filepath} was not saved: the run has failed {how}.")
@@ -142,6 +136,10 @@ class Evaluation:
         finally:
             self.is_active = False
 
+    def _pause(self, stride: int, *, reports: bool = True) -> None:
+        if self.method.shared_stop is not None:
+            self.method.shared_stop.pause(stride, reports=reports)
+
     def _train(self, original: Callable[[], None]) -> None:
         self._common.is_closed = False  # a finder may have trained before
         original()
@@ -149,14 +147,8 @@ class Evaluation:
             self.layout.reshard(self._module)
             self.method.finish_without_steps()
 
-    def _begin_update(
-        self, run_hooks: Callable[..., None], model: Module, optimizer: Optimizer
-    ) -> None:
-        run_hooks(model, optimizer)
-        self.method.before_update(optimizer)
-        self.is_updating = True
-
     def _validate(self, original: Callable[[], Any]) -> Any:
+        self._pause(PAUSE, reports=self.method.validates_common_model)
         trainer = self._module.trainer
         can_stop = self.method.exchange is not None and not trainer.sanity_checking
         self._validation = OpenValidation(trainer) if can_stop else None
@@ -178,11 +170,13 @@ class Evaluation:
         self._common.combine_edits()
 
     def _run_end_hooks(self, original: Callable[[], Any]) -> Any:
+        self._pause(PAUSE, reports=False)
         self.layout.reshard(self._module)
         self._common.restore_edits()
         return original()
 
     def _end_training(self, original: Callable[[], None]) -> None:
+        self._pause(END)
         traffic = self.method.traffic or Traffic()
         before = traffic - Traffic()
         with self._active():
@@ -197,6 +191,7 @@ class Evaluation:
             original()
 
     def _dump(self, original: Callable[..., Checkpoint], *args: Any, **kwargs: Any) -> Checkpoint:
+        self._pause(PAUSE)
         if self.method.has_failed_rank:
             return original(*args, **kwargs)
         common = self._common

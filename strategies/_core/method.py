@@ -1,24 +1,4 @@
-"""The interface between a method and ``UnwrappedStrategy``, which runs it.
-
-"Ranks" says whether all ranks call a hook together, so that it may communicate.
-
-=======================================  ===========================================================  =====
-Hook                                     When                                                         Ranks
-=======================================  ===========================================================  =====
-``begin``                                the optimizers exist                                         all
-``take_over``                            after ``begin``, and when an optimizer has been replaced     all
-``describe``                             the start message is written                                 each
-``before_step``                          gradients are complete, scaled and unclipped                 all
-``after_step``                           the optimizer has stepped                                    all
-``restart``                              user code has reloaded weights                               all
-``own_metrics``                          metrics are logged                                           all
-``own_state``, ``load_own_state``        a checkpoint is written, or read on the same ranks           all
-``shared_state``, ``load_shared_state``  a checkpoint is written, or read on any number of ranks      all
-=======================================  ===========================================================  =====
-
-``restart`` needs the watch that ``make_reload_watch`` returns. The other hooks describe a family of methods, and are
-implemented by ``ParameterAveragingStrategy`` and ``EqualReplicasStrategy``.
-"""
+"""The hooks that a strategy implements, and what its base class provides to the code that runs it."""
 
 # ruff: noqa: B027  # most hooks are optional
 
@@ -30,48 +10,19 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property
 from typing import Any, ClassVar
 
-import torch.distributed as dist
 from torch import Tensor
-from torch.optim import Optimizer
 
-from lightning_sgd._inputs.validation import expect_switch
 from lightning_sgd.functional.distributed.traffic import Traffic
 from lightning_sgd.strategies._comm.collectives import Collectives
-from lightning_sgd.strategies._comm.replica_groups import ReplicaGroup
 from lightning_sgd.strategies._core.common_model import CommonModel
 from lightning_sgd.strategies._core.step_clock import StepClock
 from lightning_sgd.strategies._guards.reload_watch import ReloadWatch
+from lightning_sgd.strategies._stopping.preemption import SharedStop
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 
 
 class Method(ABC):
-    """The settings and hooks of a method, with their defaults. Collaborators see no more of a strategy than this."""
-
-    exchange: Collectives | None = None
-    common_model: CommonModel | None = None
-    reloads: ReloadWatch | None = None
-    step_clock: StepClock | None = None
-
-    replicas_are_jobs = False
-    """Whether each replica has a Trainer and a process group of its own."""
-
-    in_background = False
-    """Whether a subclass communicates while it computes, which takes one more process group."""
-
-    sends_messages: ClassVar[bool] = False
-    """Whether a subclass uses point-to-point or all-to-all communication, which gloo offers on the CPU only."""
-
-    _longest_period: float = 0
-    """Most steps between two rounds of the process group; 0 if its ranks meet in every step, or must not wait."""
-
-    _takes_shards: ClassVar[bool] = False
-    """Whether a replica may be sharded by FSDP2."""
-
-    _steps_slices: ClassVar[bool] = False
-    """Whether an optimizer step updates only a slice of the weights, which :meth:`after_step` completes."""
-
-    against_sync_batchnorm: ClassVar[str]
-    """Why batch statistics must not be exchanged in the forward pass, and what to do instead."""
+    """The hooks of a strategy. All ranks call them together, so they may communicate; the descriptions may not."""
 
     metric_keys: ClassVar[tuple[str, ...]] = (
         "comm/bytes_per_step",
@@ -83,20 +34,73 @@ class Method(ABC):
     own_keys: tuple[str, ...] = ()
     """Keys of :meth:`own_state`, by which a checkpoint of another strategy is known."""
 
-    keeps_random_states = True
-    """Read by the examination before the first step."""
+    @abstractmethod
+    def begin(self) -> None:
+        """Reset everything for a new run."""
+
+    def take_over(self, replica: OptimizerParameters) -> None:
+        """Check an optimizer before its first step: after :meth:`begin`, or when it has replaced another."""
+
+    @abstractmethod
+    def describe(self) -> str:
+        """Describe what is exchanged and when, to continue "2 ranks, 5.2 kB of parameters each, …"."""
+
+    def describe_alone(self) -> str:
+        """Describe what still happens on one rank; empty if nothing does."""
+        return self.describe()
+
+    def before_step(self, replica: OptimizerParameters) -> None:
+        """Process complete gradients before they are unscaled, clipped and used; counts do not include this step."""
+
+    @abstractmethod
+    def after_step(self, replica: OptimizerParameters) -> None:
+        """Communicate, or not, after an optimizer step of this rank; counts include this step."""
+
+    def restart(self, reloaded: list[Tensor]) -> None:
+        """Drop the state that belongs to the earlier values of some parameters."""
+
+    def own_metrics(self) -> dict[str, float]:
+        """Return further metrics of this rank by key."""
+        return {}
+
+    def own_state(self) -> dict[str, Any]:
+        """Return state of this rank: tensors, numbers, strings, lists and dictionaries."""
+        return {}
+
+    def load_own_state(self, state: dict[str, Any]) -> None:
+        """Restore :meth:`own_state` of this rank."""
+
+    def shared_state(self) -> dict[str, Any]:
+        """Return state that is the same on all ranks."""
+        return {}
+
+    def load_shared_state(self, state: dict[str, Any]) -> None:
+        """Restore :meth:`shared_state`, possibly on another number of ranks."""
+
+
+class Family(Method):
+    """What the base classes implement for a family of methods. Collaborators see no more of a strategy than this."""
+
+    exchange: Collectives | None = None
+    common_model: CommonModel | None = None
+    reloads: ReloadWatch | None = None
+    step_clock: StepClock | None = None
+    shared_stop: SharedStop | None = None
+
+    replicas_are_jobs = False
+    """Whether each replica has a Trainer and a process group of its own."""
+
+    in_background = False
+    """Whether a subclass communicates while it computes, which takes one more process group."""
+
+    steps_slices: ClassVar[bool] = False
+    """Whether an optimizer step updates only a slice of the weights, which :meth:`after_step` completes."""
 
     exchanged: ClassVar[str] = "parameters"
     """What the start message gives the size of."""
 
     save_distributed_checkpoint = False
     """Whether a checkpoint is a folder in which each rank writes its own part."""
-
-    _has_checkpoint_formats = False
-
-    def _set_checkpoint_format(self, is_distributed: bool) -> None:
-        expect_switch(is_distributed, "save_distributed_checkpoint")
-        self.save_distributed_checkpoint, self._has_checkpoint_formats = is_distributed, True
 
     @property
     def overlaps_exchanges(self) -> bool:
@@ -128,45 +132,9 @@ class Method(ABC):
         """The metric keys as the start message names them."""
         return ", ".join(dict.fromkeys(f"{key.split('/')[0]}/*" for key in self.metric_keys))
 
-    @abstractmethod
-    def begin(self) -> None:
-        """Reset everything for a new run."""
-
-    def take_over(self, replica: OptimizerParameters) -> None:
-        """Check the replica's optimizer, which is about to take its first step of this run."""
-
-    @abstractmethod
-    def describe(self) -> str:
-        """Describe what is exchanged and when, to continue "2 ranks, 5.2 kB of parameters each, …"."""
-
-    def describe_alone(self) -> str:
-        """Describe what still happens on one rank; empty if nothing does."""
-        return self.describe()
-
-    @abstractmethod
-    def make_common_model(self) -> CommonModel:
-        """Create the object that makes one model out of those of all ranks."""
-
-    def before_step(self, replica: OptimizerParameters) -> None:
-        """Process complete gradients before they are unscaled, clipped and used; counts do not include this step."""
-
-    def before_update(self, optimizer: Optimizer) -> None:
-        """Act after all hooks of a step, right before the optimizer updates the weights."""
-
-    @abstractmethod
-    def after_step(self, replica: OptimizerParameters) -> None:
-        """Communicate, or not, after an optimizer step of this rank; counts include this step."""
-
-    def make_reload_watch(self) -> ReloadWatch | None:
-        """Create what notices reloaded weights, if the method has state that belongs to the earlier ones."""
-        return None
-
-    def restart(self, reloaded: list[Tensor]) -> None:
-        """Drop the state that belongs to the earlier values of some parameters."""
-
     @property
-    def _has_gradient_state(self) -> bool:
-        """Whether :meth:`before_step` applies such state."""
+    def has_gradient_state(self) -> bool:
+        """Whether :meth:`before_step` applies state that :meth:`restart` drops."""
         return True
 
     def uses_earlier_weights(self, replica: OptimizerParameters) -> bool:
@@ -185,21 +153,16 @@ class Method(ABC):
     def prepare_train_end(self) -> None:
         """Prepare all ranks for the hooks of the end of training."""
 
-    @property
-    def _needs_equal_start(self) -> bool:
-        """Whether weights that hooks initialize differently on each rank must be made equal."""
-        return True
-
     def finish_without_steps(self) -> None:
         """Leave the common model on every rank, after a resume with no step left."""
         self.prepare_train_end()
         self.finalize()
 
-    def _is_empty_step(self, replica: OptimizerParameters) -> bool:
+    def is_empty_step(self, replica: OptimizerParameters) -> bool:
         """Tell whether this step has no gradients on any rank, and so must not count."""
         return False
 
-    def _after_empty_step(self, replica: OptimizerParameters) -> None:
+    def after_empty_step(self, replica: OptimizerParameters) -> None:
         """Take the place of :meth:`after_step`."""
 
     def mark_diverged(self) -> None:
@@ -211,15 +174,6 @@ class Method(ABC):
         """Leave the common model on every rank."""
         if self.common_model is not None:
             self.common_model.finalize()
-
-    def close(self) -> None:
-        """Restore this rank's own model, and communicate no more."""
-        if self.common_model is not None:
-            self.common_model.close()
-
-    def own_metrics(self) -> dict[str, float]:
-        """Return further metrics of this rank by key."""
-        return {}
 
     @property
     @abstractmethod
@@ -242,43 +196,15 @@ class Method(ABC):
     def start_without_state(self) -> None:
         """Start from each rank's own weights alone, because the checkpoint has another number of optimizers."""
 
-    def own_state(self) -> dict[str, Any]:
-        """Return state of this rank: tensors, numbers, strings, lists and dictionaries."""
-        return {}
-
-    def load_own_state(self, state: dict[str, Any]) -> None:
-        """Restore :meth:`own_state` of this rank."""
-
-    def shared_state(self) -> dict[str, Any]:
-        """Return state that is the same on all ranks."""
-        return {}
-
-    def load_shared_state(self, state: dict[str, Any]) -> None:
-        """Restore :meth:`shared_state`, possibly on another number of ranks."""
-
     @abstractmethod
     def rank_state(self, checkpoint: dict[str, Any]) -> dict[str, Any]:
         """Return the part of a checkpoint that belongs to this rank."""
 
-    def _make_peers(self, group: dist.ProcessGroup, inside: ReplicaGroup | None) -> Collectives:
-        """Create the collectives between replicas, if they are not those of all ranks."""
-        raise NotImplementedError
-
     @property
-    def _replaces_all_reduce(self) -> bool:
+    def replaces_all_reduce(self) -> bool:
         """Whether the next step combines gradients in place of DDP, whose mean user code may expect after backward."""
         return False
 
-    @property
-    def _saved_copies(self) -> tuple[int, int]:
-        """How many models and optimizer states, and how many further vectors of that size, a checkpoint adds."""
-        return 0, 0
-
-    @property
-    def _moves_gradients(self) -> bool:
-        """Whether gradients are taken out of the module after each backward pass."""
-        return False
-
-    def _update_replica(self, replica: OptimizerParameters) -> None:
+    def follow_parameters(self, replica: OptimizerParameters) -> None:
         """Follow layers that were frozen or unfrozen since the last step."""
         replica.update()

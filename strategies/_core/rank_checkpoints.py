@@ -56,7 +56,7 @@ from lightning_sgd.strategies._checkpoints.single_file import (
 )
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._comm.objects import tensor_bytes
-from lightning_sgd.strategies._core.method import Method
+from lightning_sgd.strategies._core.method import Family
 
 
 class Rank(NamedTuple):
@@ -80,7 +80,7 @@ class RankCheckpoints:
         restored: Names of the loaded weights, if they are this rank's own.
     """
 
-    def __init__(self, method: Method) -> None:
+    def __init__(self, method: Family) -> None:
         self.method = method
         self.written = SavedWeights({})
         self.is_awaited = False

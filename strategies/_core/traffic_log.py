@@ -11,7 +11,7 @@ from lightning_sgd._lightning.loops import num_stepped_batches
 from lightning_sgd._run._message import detail
 from lightning_sgd._run.log import log_metrics, logger_names, record_measurements
 from lightning_sgd.functional.distributed.traffic import Traffic, all_reduce_traffic
-from lightning_sgd.strategies._core.method import Method
+from lightning_sgd.strategies._core.method import Family
 from lightning_sgd.strategies._core.step_clock import ENOUGH_STEPS
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 
@@ -19,7 +19,7 @@ from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 class TrafficLog:
     """Reports on one run of a method."""
 
-    def __init__(self, method: Method, trainer: Trainer, is_sharded: bool) -> None:
+    def __init__(self, method: Family, trainer: Trainer, is_sharded: bool) -> None:
         self.method, self.trainer, self.is_sharded = method, trainer, is_sharded
         self.exchange = exchange = method.exchange
         self.size = exchange.inside.num_ranks if exchange and exchange.inside else 1  # of a replica
@@ -49,10 +49,10 @@ class TrafficLog:
         what = detail(f"{size} of {method.exchanged} each, ", f"{method.exchanged} " if how else "")
         return f"{ranks}, " + what + (how or "no other replica to exchange with") + logs
 
-    def after_step(self, traffic: Traffic, gradient_bytes: int) -> None:
+    def after_step(self, replica: OptimizerParameters) -> None:
         """Count an optimizer step, and log the traffic if that is due."""
-        self._gradient_bytes += gradient_bytes
-        trainer = self.trainer
+        self._gradient_bytes += replica.num_bytes
+        trainer, traffic = self.trainer, self.method.traffic or Traffic()
         batch = num_stepped_batches(trainer)
         # In manual optimization several optimizers may step in one batch, which counts once.
         if batch == self._last_batch:

@@ -1,21 +1,21 @@
 """The base of strategies that leave the module unwrapped and communicate outside of forward and backward pass."""
 
+from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from datetime import timedelta
-from itertools import count
-from typing import Any, Literal, TypeAlias
+from functools import cached_property, partial
+from typing import Any, ClassVar, Literal, TypeAlias
 
 import torch
 import torch.distributed as dist
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.strategies import Strategy
 from lightning.pytorch.trainer.states import TrainerFn
-from lightning.pytorch.utilities import rank_zero_info
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_sgd._inputs.validation import Words, expect, expect_one_of
+from lightning_sgd._inputs.validation import Words, expect, expect_one_of, expect_switch
 from lightning_sgd._lightning.bases import TrainerDDPStrategy
 from lightning_sgd._lightning.checkpoints import CheckpointPath
 from lightning_sgd._lightning.launchers import ProgressLauncher, connect_ranks
@@ -25,19 +25,20 @@ from lightning_sgd._run.checks import check_data_loader, check_folders
 from lightning_sgd._run.log import announce
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd.functional.distributed.traffic import Traffic
-from lightning_sgd.optimizers._frozen import drop_stale_gradients, note_applied_gradients
 from lightning_sgd.strategies._checkpoints.contents import Layout
 from lightning_sgd.strategies._checkpoints.placement import sharded_for
 from lightning_sgd.strategies._checkpoints.saved_weights import SavedWeights
 from lightning_sgd.strategies._checkpoints.single_file import is_streamed, warn_unless_it_fits
 from lightning_sgd.strategies._comm import groups
 from lightning_sgd.strategies._comm.collectives import Collectives
-from lightning_sgd.strategies._comm.failures import ExchangeError
 from lightning_sgd.strategies._comm.finite_means import FiniteMeans
 from lightning_sgd.strategies._comm.objects import broadcast_value
+from lightning_sgd.strategies._comm.replica_groups import ReplicaGroup
+from lightning_sgd.strategies._core.common_model import CommonModel
 from lightning_sgd.strategies._core.evaluation import Evaluation
-from lightning_sgd.strategies._core.method import Method
+from lightning_sgd.strategies._core.method import Family
 from lightning_sgd.strategies._core.rank_checkpoints import Rank, RankCheckpoints
+from lightning_sgd.strategies._core.step import Phase, Step
 from lightning_sgd.strategies._core.step_clock import StepClock
 from lightning_sgd.strategies._core.traffic_log import TrafficLog
 from lightning_sgd.strategies._guards import requirements
@@ -46,11 +47,11 @@ from lightning_sgd.strategies._guards.gradient_hooks import (
     LocalGradientCheck,
     user_hooks,
 )
+from lightning_sgd.strategies._guards.reload_watch import ReloadWatch
 from lightning_sgd.strategies._stopping import preemption
 from lightning_sgd.strategies._stopping.grace_period import GracePeriod
 from lightning_sgd.strategies._stopping.preemption import INTERVAL, SharedStop
 from lightning_sgd.strategies._weights import agreement, replica_layout
-from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 from lightning_sgd.strategies._weights.replica_layout import (
     RanksPerReplica,
     ReplicaLayout,
@@ -61,8 +62,25 @@ StartMethod: TypeAlias = Literal["popen", "spawn", "fork", "forkserver"]
 InitialWeights: TypeAlias = Literal["broadcast", "verify"]
 
 
-class UnwrappedStrategy(TrainerDDPStrategy, Method):
+class UnwrappedStrategy(TrainerDDPStrategy, Family):
     """Runs a :class:`Method` on the unwrapped module. The public strategies document the arguments."""
+
+    sends_messages: ClassVar[bool] = False
+    """Whether a subclass uses point-to-point or all-to-all communication, which gloo offers on the CPU only."""
+
+    _longest_period: float = 0
+    """Most steps between two rounds of the process group; 0 if its ranks meet in every step, or must not wait."""
+
+    _takes_shards: ClassVar[bool] = False
+    """Whether a replica may be sharded by FSDP2."""
+
+    against_sync_batchnorm: ClassVar[str]
+    """Why batch statistics must not be exchanged in the forward pass, and what to do instead."""
+
+    keeps_random_states = True
+    """Read by the examination before the first step."""
+
+    _has_checkpoint_formats = False
 
     def __init__(
         self,
@@ -83,13 +101,50 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         )
         self.initial_weights, self.ranks_per_replica = initial_weights, ranks_per_replica
         self.sigterm_every_n_batches = sigterm_every_n_batches
-        self.shared_stop: SharedStop | None = None
-        self._has_step_hooks = self._is_judged = self._has_restarted = self._is_attached = False
-        self._local_gradients: LocalGradientCheck | None = None
         self._layout, self._checkpoints = ReplicaLayout(timeout), RankCheckpoints(self)
         self._evaluation, self._grace_period = Evaluation(self, self._layout), GracePeriod()
 
+    @cached_property
+    def _step(self) -> Step:
+        return Step(self)
+
     # Set-up.
+
+    def _set_checkpoint_format(self, is_distributed: bool) -> None:
+        expect_switch(is_distributed, "save_distributed_checkpoint")
+        self.save_distributed_checkpoint, self._has_checkpoint_formats = is_distributed, True
+
+    @abstractmethod
+    def make_common_model(self) -> CommonModel:
+        """Create the object that makes one model out of those of all ranks."""
+
+    def make_reload_watch(self) -> ReloadWatch | None:
+        """Create what notices reloaded weights, if the method has state that belongs to the earlier ones."""
+        return None
+
+    @property
+    def _needs_equal_start(self) -> bool:
+        """Whether weights that hooks initialize differently on each rank must be made equal."""
+        return True
+
+    def _make_peers(self, group: dist.ProcessGroup, inside: ReplicaGroup | None) -> Collectives:
+        """Create the collectives between replicas, if they are not those of all ranks."""
+        raise NotImplementedError
+
+    @property
+    def _saved_copies(self) -> tuple[int, int]:
+        """How many models and optimizer states, and how many further vectors of that size, a checkpoint adds."""
+        return 0, 0
+
+    @property
+    def _moves_gradients(self) -> bool:
+        """Whether gradients are taken out of the module after each backward pass."""
+        return False
+
+    def close(self) -> None:
+        """Restore this rank's own model, and communicate no more."""
+        if self.common_model is not None:
+            self.common_model.close()
 
     def begin(self) -> None:
         """Reset everything for a new run."""
@@ -119,7 +174,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         if (every := self.sigterm_every_n_batches) is None and period > 2 * INTERVAL:
             every = INTERVAL
         interval = None if every and not period else every
-        return SharedStop(self._trainer, exchange, interval, self._evaluation)
+        return SharedStop(self._trainer, exchange, interval, self._evaluation.before_validation)
 
     @contextmanager
     def tensor_init_context(self, empty_init: bool | None = None) -> Iterator[None]:
@@ -185,16 +240,21 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         self._connect()
         super().setup(trainer)
         self._begin_with_optimizers()
-        self._checkpoints.restored, self._has_restarted = None, False
+        self._checkpoints.restored = None
         self._evaluation.attach(trainer)
         self._grace_period.time_saves(trainer, has_folders=self._is_gathered)
 
     def _check_optimizers(self) -> None:
         requirements.refuse_unsupported(self, self.against_sync_batchnorm, self._takes_shards)
         self._layout.reshard(self._module)
-        self._is_attached = False
+        self._step.join(Phase.AFTER_BACKWARD, self._refuse_unattached)
+
+    def _refuse_unattached(self) -> bool:
+        requirements.refuse_unattached(self)
+        return True
 
     def _begin_with_optimizers(self) -> None:
+        self._step.attach(self._trainer)
         self._check_optimizers()
         self.begin()
         for replica in self.replicas:
@@ -206,10 +266,13 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         if roll_call is not None:
             roll_call.store.add("hooks", count)
         agreement.verify_trainable(self.exchange, self._module, trainable)
-        self._has_step_hooks = bool(roll_call.store.add("hooks", 0) if roll_call else count)
+        self._step.has_hooks = bool(roll_call.store.add("hooks", 0) if roll_call else count)
         if self.reloads is not None:
             self.reloads.release()
         self.reloads = self.common_model.reloads = self.make_reload_watch()
+        if self.reloads is not None:
+            self._step.join(Phase.BATCH_START, self.reloads.begin_batch)
+            self._step.join(Phase.AFTER_BACKWARD, self.reloads.after_backward)
 
     def _setup_evaluation(self, trainer: Trainer) -> None:
         if not has_shards(self._module):
@@ -239,32 +302,38 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         """Run the startup checks once, and write the start message."""
         preflight(self._trainer, self)
         self._repeat_initial_weights()
+        step = self._step
+        step.join(Phase.GRADIENTS_READY, self._repeat_initial_weights)
         if self.shared_stop is not None:  # of a finder's trial that has failed
             self.shared_stop.remove()
         if self.exchange is not None:
             self.shared_stop = self.make_shared_stop(self.exchange)
-        self._local_gradients = None
-        if self._replaces_all_reduce and self.is_global_zero:
-            self._local_gradients = LocalGradientCheck(self._trainer, self._moves_gradients)
+            step.join(Phase.BEGIN, self.shared_stop.begin_step)
+        step.local_gradients = None
+        if self.replaces_all_reduce and self.is_global_zero:
+            step.local_gradients = LocalGradientCheck(self._trainer, self._moves_gradients)
         if self.traffic is not None:
             self.step_clock = StepClock(self._trainer, self._traffic_log.counts)
+            step.join(Phase.END, self._traffic_log.after_step)
         announce(self._trainer, type(self).__name__, "start", self._introduction() + ".")
 
-    def _repeat_initial_weights(self) -> None:
+    def _repeat_initial_weights(self, *_: object) -> bool:
         """Apply ``initial_weights`` to parameters that hooks or the first forward pass have initialized anew."""
         is_new = not any(replica.num_steps for replica in self.replicas)
         if self.exchange is None or not (is_new and self._needs_equal_start):
-            return
+            return True
         self._layout.reshard(self._module)
         setup, self.exchange.traffic = self.exchange.traffic, Traffic()  # uncounted, as in `setup`
         agreement.equalize_parameters(
             self.exchange, self._module, verify=self.initial_weights == "verify"
         )
         self.exchange.traffic = setup
+        return False
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Return the loss, or a constant if there is none, so that this rank steps together with the others."""
         output = super().training_step(*args, **kwargs)
+        self._step.call(Phase.AFTER_TRAINING_STEP)
         if output is not None or self.is_alone or not self._module.automatic_optimization:
             return output
         return self.make_missing_loss()
@@ -287,8 +356,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
             self._begin_anew()
         self._follow_optimizers()
         self.mark_diverged()
-        if self.reloads is not None:
-            self.reloads.begin_batch()
+        self._step.call(Phase.BATCH_START)
 
     def _follow_optimizers(self) -> None:
         """Let optimizers that user code has put in the place of others take over."""
@@ -319,20 +387,16 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         self, closure_loss: Tensor, optimizer: Optimizer | None, *args: Any, **kwargs: Any
     ) -> Tensor:
         """Run the backward pass, and notice if the module's ``backward`` accesses the local gradients."""
-        check = self._local_gradients if self._replaces_all_reduce else None
+        check = self._step.local_gradients
         with nullcontext() if check is None else check.during_backward():
             return super().backward(closure_loss, optimizer, *args, **kwargs)
 
     def post_backward(self, closure_loss: Tensor) -> None:
         """Note the gradients, to detect edits before they are combined."""
         super().post_backward(closure_loss)
-        if self.replicas and not self._is_attached:
-            requirements.refuse_unattached(self)
-            self._is_attached = True
-        if self.reloads is not None:
-            self.reloads.after_backward()
-        if self._local_gradients is not None and self._replaces_all_reduce:
-            self._local_gradients.after_backward(x for r in self.replicas for x in r.tensors)
+        self._step.call(Phase.AFTER_BACKWARD)
+        if (check := self._step.local_gradients) is not None:
+            check.after_backward(x for each in self.replicas for x in each.tensors)
 
     def optimizer_step(
         self,
@@ -342,92 +406,9 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         **kwargs: Any,
     ) -> Any:
         """Take one step of this rank, with the hooks before and after it."""
-        # Not in hooks of the optimizer: a GradScaler may skip its step on one rank but not on another, and all ranks
-        # must communicate equally often.
-        if self.shared_stop is not None:
-            self.shared_stop.begin_step()
         self._follow_optimizers()
-        replica = requirements.replica_of(optimizer, self.replicas)
-        num_calls, is_empty = count(), False
-
-        def closure_then_exchange() -> Any:
-            nonlocal is_empty
-            if next(num_calls) and self.exchange is not None:
-                requirements.refuse_second_gradient(optimizer)
-            check = self._local_gradients
-            with nullcontext() if check is None else check.during_closure():
-                result = closure()
-            replica.loss = result.detach() if isinstance(result, Tensor) else None
-            drop_stale_gradients(optimizer)
-            self._repeat_initial_weights()
-            self._judge_early(replica)
-            is_empty = self._is_empty_step(replica)
-            self._update_replica(replica)
-            if check is not None:
-                check.before_step(replica.tensors)
-            if not is_empty:
-                self.before_step(replica)
-            return result
-
-        try:
-            output = super().optimizer_step(optimizer, closure_then_exchange, model, **kwargs)
-        finally:
-            replica.scaled_step.restore()
-            replica.during_update.close()
-        if is_empty:
-            self._after_empty_step(replica)
-        else:
-            replica.step()
-            try:
-                if self.uses_earlier_weights(replica):
-                    self._before_round(samples=False)
-                self.after_step(replica)
-            except ExchangeError:  # raised before a result is written
-                self._evaluation.is_updating = self._steps_slices
-                raise
-        self._evaluation.is_updating = False
-        self._note_step()
-        note_applied_gradients(optimizer)
-        if self.traffic is not None:
-            self._traffic_log.after_step(self.traffic, replica.num_bytes)
-        return output
-
-    def before_update(self, optimizer: Optimizer) -> None:
-        """Tell the replica's listeners, and restart if the weights that it steps from were loaded."""
-        replica = requirements.replica_of(optimizer, self.replicas)
-        self._judge(replica)
-        for listener in replica.on_update:
-            listener(replica)
-
-    def _note_step(self) -> None:
-        if self.reloads is not None:
-            self.reloads.after_step()
-
-    def _judge_early(self, replica: OptimizerParameters) -> None:
-        """Hooks may still restore perturbed weights, but state that enters the gradient cannot wait for them."""
-        watch, self._is_judged = self.reloads if self._has_gradient_state else None, False
-        if not self._has_step_hooks or (watch and watch.peek(is_in_step=True)):
-            self._judge(replica, is_quiet=True)
-
-    def _judge(self, replica: OptimizerParameters, *, is_quiet: bool = False) -> None:
-        if self.reloads is not None and not self._is_judged:
-            self._is_judged = True
-            self._restart_any(self.reloads.before_update(replica, is_quiet=is_quiet))
-
-    def _before_round(self, *, samples: bool) -> None:
-        if self.reloads is not None:
-            self._restart_any(self.reloads.before_round(samples=samples))
-
-    def _restart_any(self, loaded: list[Tensor]) -> None:
-        if not loaded:
-            return
-        if not self._has_restarted:
-            rank_zero_info(
-                f"{type(self).__name__}: restarting at step {self._trainer.global_step} from loaded weights, "
-                f"for {len(loaded)} of the parameters. Later restarts are not announced."
-            )
-        self._has_restarted = True
-        self.restart(loaded)
+        update = partial(super().optimizer_step, optimizer, model=model, **kwargs)
+        return self._step.run(requirements.replica_of(optimizer, self.replicas), closure, update)
 
     def mark_loaded(self, params: Tensor | Iterable[Tensor] | None = None) -> None:
         """Continue from exactly the weights that you have written, without the strategy's state for the earlier ones.
@@ -475,6 +456,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
 
     def _tear_down(self) -> None:
         self.step_clock = None
+        self._step.detach()
         self._evaluation.detach()
         self._grace_period.remove()
         if isinstance(self.launcher, ProgressLauncher):
@@ -516,7 +498,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Method):
         """Write the common model, and what each rank needs to resume."""
         if preemption.has_lost_ranks(self.launcher, filepath):
             return
-        if not self._evaluation.withholds(filepath):
+        if not self._evaluation.withholds(filepath, is_updating=self._step.is_updating):
             self._checkpoints.save(self._rank, checkpoint, filepath, storage_options)
 
     def load_checkpoint(

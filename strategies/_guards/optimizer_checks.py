@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
 from itertools import compress
 from typing import Any
 
@@ -35,15 +36,14 @@ class MasterWeightCheck:
     def __init__(self, name: str, *, combines_state: bool) -> None:
         self.name, self.combines_state = name, combines_state
         self._samples: list[Tensor] = []
-        self._is_done = False
 
-    def __call__(self, replica: OptimizerParameters) -> None:
-        """Compare after a step of the optimizer, before the strategy changes the weights."""
-        if self._is_done or is_elementwise(replica.optimizer):
-            return
+    def compare(self, replica: OptimizerParameters) -> bool:
+        """Compare after an update, before the strategy changes the weights; tell whether the check is finished."""
+        if is_elementwise(replica.optimizer):
+            return True
         stepped = [x for x in replica.tensors if x.grad is not None and elements(x).numel()]
         if not stepped:
-            return
+            return False
         param, sample = stepped[-1], _sample(stepped[-1]).clone()
         has_copy = any(
             x is not param and x.shape == param.shape and _sample(x).to(sample).equal(sample)
@@ -53,13 +53,13 @@ class MasterWeightCheck:
         # Two changes: the iterate of a schedule-free optimizer equals the weights after the first.
         pairs = zip(self._samples, self._samples[1:], strict=False)
         is_master = has_copy and sum(not torch.equal(*pair) for pair in pairs) == 2
-        self._is_done = is_master or not has_copy or len(self._samples) == MAX_STEPS
         if is_master:
             warn_outside_intended_use(
                 f"The optimizer {type(replica.optimizer).__name__} keeps master copies of the weights, so each step "
                 f"overwrites what {self.name} has taken from the other ranks. Use float32 parameters with "
                 "precision='bf16-mixed' and an optimizer without copies, or DDPStrategy."
             )
+        return is_master or not has_copy or len(self._samples) == MAX_STEPS
 
     def _tensors(self, optimizer: Optimizer) -> Iterator[Tensor]:
         held = {k: x for k, x in vars(optimizer).items() if k != "state" or not self.combines_state}
@@ -95,36 +95,41 @@ class SharedUpdateCheck:
     step exchanges only statistics, and warns otherwise.
 
     Args:
+        scope: Ends with the update.
         first_step: Steps before this one have equal gradients.
     """
 
     def __init__(
-        self, name: str, exchange: Collectives, replica: OptimizerParameters, first_step: int = 0
+        self, name: str, exchange: Collectives, scope: ExitStack, first_step: int = 0
     ) -> None:
         self.name, self.exchange, self.first_step = name, exchange, first_step
-        self._num_left = 0 if is_elementwise(replica.optimizer) else MAX_STEPS
-        self._has_communicated = False
+        self._scope, self._num_left, self._has_communicated = scope, MAX_STEPS, False
         self._counts: Counter[str] | None = None  # after a first such step
-        self._before: tuple[int, list[int]] | None = None
-        replica.on_update.append(self._before_update)
-        replica.on_step.append(self._after_update)
+        self._before: list[int] | None = None
 
-    def _before_update(self, replica: OptimizerParameters) -> None:
+    def watch(self, replica: OptimizerParameters) -> bool:
+        """Watch an update; tell whether the check is finished."""
+        self._num_left *= not is_elementwise(replica.optimizer)
         if self._num_left and replica.num_steps >= self.first_step:
-            self._before = num_collectives(), checksums(replica.tensors)
+            self._before = checksums(replica.tensors)
+            self._scope.callback(self._after_update, num_collectives())
             if self._counts is not None:
                 self._counts.clear()
-                replica.during_update.enter_context(_Messages(replica.tensors, self._counts))
+                self._scope.enter_context(_Messages(replica.tensors, self._counts))
+        return not self._num_left
 
-    def _after_update(self, _: OptimizerParameters) -> None:
-        self._has_communicated = self._before is not None and self._before[0] != num_collectives()
+    def _after_update(self, num_before: int) -> None:
+        self._has_communicated = num_before != num_collectives()
 
-    def compare(self, replica: OptimizerParameters) -> None:
-        """Compare the ranks, which all call this together, before a round changes their weights."""
-        if self._before is None:
-            return
+    def compare(self, replica: OptimizerParameters) -> bool:
+        """Compare the ranks, before a round changes their weights; a collective that returns as :meth:`watch`."""
+        if self._before is not None:
+            self._compare(replica, self._before)
+        return not self._num_left
+
+    def _compare(self, replica: OptimizerParameters, before: list[int]) -> None:
         exchange, params, step = self.exchange, replica.tensors, replica.num_steps
-        moved = [a != b for a, b in zip(self._before[1], checksums(params), strict=True)]
+        moved = [a != b for a, b in zip(before, checksums(params), strict=True)]
         mine, self._before = [self._has_communicated, *moved], None
         has_communicated, *moved = exchange.anywhere(mine, step)
         self._num_left -= 1

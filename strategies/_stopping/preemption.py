@@ -7,13 +7,11 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
 from enum import IntEnum
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from lightning.pytorch import LightningModule
 from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
 
-from lightning_sgd._lightning.checkpoints import wrap_dump_checkpoint
 from lightning_sgd._lightning.launchers import ProgressLauncher, outlive_children
 from lightning_sgd._lightning.loops import before_validation_batches
 from lightning_sgd._lightning.modules import attached_trainer
@@ -29,15 +27,17 @@ from lightning_sgd._run.log import announce
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._comm.failures import ExchangeError, is_failed_exchange
 from lightning_sgd.strategies._comm.groups import retire_groups
-from lightning_sgd.strategies._stopping.stop_agreement import END, PAUSE, STEP, Pace, StopAgreement
+from lightning_sgd.strategies._stopping.stop_agreement import END, STEP, Pace, StopAgreement
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
 
-    from lightning_sgd.strategies._core.evaluation import Evaluation
 
 INTERVAL = 8
 """Steps between two reports of progress by default; a straggler lags by less than two intervals."""
+
+
+_Rewind = Callable[[], AbstractContextManager[None]]
 
 
 class Note(IntEnum):
@@ -61,26 +61,21 @@ class SharedStop:
     Args:
         trainer: Its signal handlers and its hooks are replaced until :meth:`remove`.
         interval: Optimizer steps between two reports of progress; ``None`` for no reports, and 0 for no agreement.
+        rewind: Returns to the start of the running validation.
     """
 
     def __init__(
-        self, trainer: Trainer, exchange: Collectives, interval: int | None, evaluation: Evaluation
+        self, trainer: Trainer, exchange: Collectives, interval: int | None, rewind: _Rewind
     ) -> None:
         self.trainer, self.exchange = trainer, exchange
         self.is_agreed = self._was_requeued = False
-        self._notes, self._evaluation = [False] * len(Note), evaluation
+        self._notes, self._rewind = [False] * len(Note), rewind
         self._num_unstepped = 0  # batches since the last step
         self._patches, self._pace = Patches(), Pace(exchange, interval)
         self._patches.replace(trainer.fit_loop.epoch_loop, SIGTERM_HOOK, self.check)
         self._agreement = None if interval == 0 else StopAgreement(exchange, self._is_wanted)
         if self._agreement is not None:
-            validation = trainer.fit_loop.epoch_loop.val_loop
-            is_joint = evaluation.method.validates_common_model
-            self._patches.wrap(validation, "run", partial(self._pause, PAUSE, is_joint))
-            self._patches.wrap(trainer.fit_loop, "on_run_end", partial(self._pause, END, True))
-            wrap_dump_checkpoint(self._patches, trainer, partial(self._pause, PAUSE, True))
             before_validation_batches(trainer, self._patches, self._check_in_validation)
-            self._patches.wrap(validation, "on_run_end", partial(self._pause, PAUSE, False))
         # Python lets the main thread alone set handlers.
         is_main = threading.current_thread() is threading.main_thread()
         self._replaced: dict[int, Any] = dict(self._replace_handlers()) if is_main else {}
@@ -135,7 +130,7 @@ class SharedStop:
 
     # Before each step and batch.
 
-    def begin_step(self) -> None:
+    def begin_step(self, *_: object) -> None:
         """Count an optimizer step, before anything in it communicates."""
         self._num_unstepped, self._pace.num_steps = 0, self._pace.num_steps + 1
         if self._agreement is not None:
@@ -167,21 +162,21 @@ class SharedStop:
     def _check_in_validation(self) -> None:
         assert self._agreement is not None
         if self._agreement.is_due(self.trainer.global_step, is_validating=True):
-            self._react(self._evaluation.before_validation)
+            self._react(self._rewind)
         self._agreement.advance(1)
 
-    def _pause(self, stride: int, reports: bool, run: Any, *args: Any, **kwargs: Any) -> Any:
+    def pause(self, stride: int, *, reports: bool) -> None:
+        """Count a validation, a checkpoint or the end of training, before anything in it communicates."""
         if self._agreement is not None and not self.trainer.interrupted:
             self._agreement.advance(stride)
             self._pace.report(self.trainer.global_step, is_pausing=reports)
-        return run(*args, **kwargs)
 
     def _meet(self) -> list[bool]:
         """Wait for all ranks, and return the signals that any has received."""
         self._pace.wait(step := self.trainer.global_step)
         return self.exchange.anywhere(self._notes, step)
 
-    def _react(self, resumable: Callable[[], AbstractContextManager[None]]) -> None:
+    def _react(self, resumable: _Rewind) -> None:
         assert self._agreement is not None
         notes = self._meet()
         with resumable():

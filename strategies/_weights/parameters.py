@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence, Set
-from contextlib import ExitStack
 from typing import Any
 
 import torch
@@ -17,7 +16,6 @@ from lightning_sgd.functional.distributed.flat_buffers import (
     same_tensors,
     unique,
 )
-from lightning_sgd.strategies._averaging.compensation import ScaledStep
 
 
 class OptimizerParameters:
@@ -35,9 +33,6 @@ class OptimizerParameters:
         extra_tensors: Small tensors that are exchanged together with the parameters.
         tensors: The trainable parameters as of the last step, tied ones once.
         on_change: Called with the replica and its previous parameters after these have changed.
-        on_update: Called with the replica after all hooks of a step, before its optimizer updates the weights.
-        during_update: Contexts that such a listener enters until the optimizer returns.
-        on_step: Called with the replica after each step of its optimizer.
         finish_exchange: Waits for an exchange in the background that uses :attr:`flat`.
     """
 
@@ -51,20 +46,10 @@ class OptimizerParameters:
         self._floating: list[Tensor] = []
         self.tensors = [param for param in self.listed if param.requires_grad]
         self.on_change: list[Callable[[OptimizerParameters, list[Tensor]], None]] = []
-        self.on_update: list[Callable[[OptimizerParameters], None]] = []
-        self.during_update = ExitStack()
-        self.on_step: list[Callable[[OptimizerParameters], None]] = []
         self.finish_exchange: Callable[[], None] | None = None
         self._flat: FlatBuffers | None = None
         self._sized: list[Tensor] = []
-        self._num_bytes, self._scaled_step = 0, ScaledStep(optimizer)
-
-    @property
-    def scaled_step(self) -> ScaledStep:
-        """Scales the next update of the present optimizer."""
-        if self._scaled_step.optimizer is not self.optimizer:
-            self._scaled_step = ScaledStep(self.optimizer)
-        return self._scaled_step
+        self._num_bytes = 0
 
     @property
     def listed(self) -> list[Tensor]:
@@ -121,8 +106,6 @@ class OptimizerParameters:
         self.num_steps += 1
         self.num_since += 1
         self.is_shared = False
-        for listener in self.on_step:
-            listener(self)
 
     def share(self) -> None:
         """Record that all ranks have the same weights."""

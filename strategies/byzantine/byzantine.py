@@ -225,7 +225,8 @@ class ByzantineStrategy(GradientAggregationStrategy):
         self._drop_warnings = DroppedGradients(self.rule.num_byzantine)
 
     @property
-    def _replaces_all_reduce(self) -> bool:
+    def replaces_all_reduce(self) -> bool:
+        """Whether gradients are combined in place of DDP's all-reduce."""
         return not self.is_alone
 
     @returns_str

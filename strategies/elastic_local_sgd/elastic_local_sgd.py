@@ -374,12 +374,13 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
             self._meetings.meet("join")
         self._meetings.end_after_last_step()
 
-    def _is_empty_step(self, replica: OptimizerParameters) -> bool:
+    def is_empty_step(self, replica: OptimizerParameters) -> bool:
         """Recognize only what all replicas do alike, since they cannot ask each other."""
         return skips_backward(self._trainer)
 
-    def _after_empty_step(self, replica: OptimizerParameters) -> None:
-        super()._after_empty_step(replica)
+    def after_empty_step(self, replica: OptimizerParameters) -> None:
+        """Take the final average even so, if this step is the last."""
+        super().after_empty_step(replica)
         self._meetings.end_after_last_step()
 
     def _is_signalled(self) -> bool:

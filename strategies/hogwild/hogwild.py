@@ -33,6 +33,7 @@ from lightning_sgd.lr_schedulers.diminishing import DiminishingLR
 from lightning_sgd.strategies._checkpoints import contents
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import weights_fingerprint
+from lightning_sgd.strategies._core.step import Phase
 from lightning_sgd.strategies._core.unwrapped import StartMethod
 from lightning_sgd.strategies._equal.equal_replicas import EqualReplicasStrategy
 from lightning_sgd.strategies._guards.optimizer_checks import MasterWeightCheck, SharedUpdateCheck
@@ -166,7 +167,6 @@ class HogwildStrategy(EqualReplicasStrategy):
             None  # made later: spawned processes get no generator
         )
         self._replicas: list[OptimizerParameters] = []
-        self._update_checks: dict[int, SharedUpdateCheck] = {}
         self._next_look, self._threads_before = 0.0, 0
         self._nonfinite_steps: list[int] = []
 
@@ -215,9 +215,12 @@ class HogwildStrategy(EqualReplicasStrategy):
         if self.exchange is not None:
             if replica.listed:  # foreign parameters cannot be shared, whether or not they are used
                 refuse_unattached(self, has_gradients=False)
-            self._update_checks[replica.index] = SharedUpdateCheck(name, self.exchange, replica)
+            updates = SharedUpdateCheck(name, self.exchange, self._step.scope)
+            self._step.join(Phase.UPDATE, updates.watch, replica)
+            self._step.join(Phase.END, updates.compare, replica)  # after the turns of a lockstep
             if self.is_global_zero:
-                replica.on_step.append(MasterWeightCheck(name, combines_state=is_shared))
+                copies = MasterWeightCheck(name, combines_state=is_shared)
+                self._step.join(Phase.AFTER_UPDATE, copies.compare, replica)
                 if not {*self._module.parameters()}.issuperset(replica.tensors):
                     warn_outside_intended_use(
                         f"{name} shares only the module's parameters, so each rank trains the optimizer's other "
@@ -324,8 +327,6 @@ class HogwildStrategy(EqualReplicasStrategy):
         if self.lockstep and self.exchange is not None:
             for _ in range(self.exchange.num_ranks - self.exchange.rank):
                 self.exchange.meet(Purpose.GRADIENTS, replica.num_steps - 1)
-        if self.exchange is not None:
-            self._update_checks[replica.index].compare(replica)
 
     def _report_nonfinite(self, replica: OptimizerParameters, board: Board) -> None:
         """Name the origin of a NaN, which every other rank will see in its next batch."""

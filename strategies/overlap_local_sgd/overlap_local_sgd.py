@@ -11,7 +11,7 @@ from typing import Any, ClassVar, Literal, TypeAlias
 
 from lightning.pytorch import Trainer
 from torch import Tensor
-from torch.optim import SGD, Optimizer
+from torch.optim import SGD
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, expect_one_of, expect_whole
@@ -31,7 +31,7 @@ from lightning_sgd.strategies._averaging.parameter_averaging import (
     describe_warm_up,
 )
 from lightning_sgd.strategies._averaging.rounds import Rounds
-from lightning_sgd.strategies._guards.requirements import replica_of
+from lightning_sgd.strategies._core.step import Phase
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 from lightning_sgd.strategies._weights.replica_layout import RanksPerReplica
 from lightning_sgd.strategies.overlap_local_sgd.anchor import AnchorRound
@@ -224,10 +224,6 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         """Whether validation uses the common model, rather than each rank's own."""
         return self.eval_model != "local"
 
-    @property
-    def _needs_equal_start(self) -> bool:
-        return True  # all ranks must start with the same anchor
-
     @returns_str
     def describe(self) -> str:
         """Describe when models are pulled back, and how that changes the learning rate."""
@@ -263,6 +259,8 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
             return Rounds(self.replicas, settings, DelayedRound)
         if self.exchange is None or self._peers is None:
             return super()._make_rounds()
+        if self.lr_compensation:
+            self._step.join(Phase.UPDATE, self._compensate_pullback)
         anchored = partial(
             AnchorRound,
             holders=self._peers if self._layout.is_sharded else self.exchange,
@@ -273,13 +271,11 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         )
         return Rounds(self.replicas, settings, anchored)
 
-    def before_update(self, optimizer: Optimizer) -> None:
+    def _compensate_pullback(self, replica: OptimizerParameters) -> None:
         """After the warm-up, enlarge the step by as much as the pullback takes away."""
-        super().before_update(optimizer)
-        replica = replica_of(optimizer, self.replicas)
-        is_pulled = replica.num_steps >= self.warmup_steps and self._peers is not None
-        if is_pulled and self.lr_compensation and self.make_outer is None:
-            replica.scaled_step.scale(1 / effective_step(self.pullback, self.anchor_momentum))
+        if replica.num_steps >= self.warmup_steps:
+            factor = 1 / effective_step(self.pullback, self.anchor_momentum)
+            self._step.scope.callback(self._scaled_steps[replica].scale(factor))
 
     def after_step(self, replica: OptimizerParameters) -> None:
         """At a boundary, pull the model back and start the next average."""

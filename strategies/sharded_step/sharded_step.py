@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any, ClassVar
 
@@ -16,10 +15,9 @@ from torch.optim import Optimizer
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import Words, expect, expect_switch
 from lightning_sgd._lightning.namespaces import is_instance
-from lightning_sgd._lightning.patches import Patches
-from lightning_sgd._lightning.plugins import AFTER_CLOSURE_HOOK, run_after_closure
 from lightning_sgd._run._message import detail, returns_str
 from lightning_sgd.strategies._comm.collectives import Collectives
+from lightning_sgd.strategies._core.step import Phase
 from lightning_sgd.strategies._core.unwrapped import InitialWeights, StartMethod
 from lightning_sgd.strategies._equal.equal_replicas import BufferRule, EqualReplicasStrategy
 from lightning_sgd.strategies._guards.gradient_hooks import STEP_HOOKS, GradientReads, user_hooks
@@ -89,7 +87,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
 
     own_keys = ("slice",)
 
-    _steps_slices = True
+    steps_slices = True
     against_sync_batchnorm = "It exchanges statistics in the forward pass; use GroupNorm."
 
     metric_keys: ClassVar[tuple[str, ...]] = (
@@ -119,12 +117,12 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         expect_switch(full_gradients, "full_gradients", may_be_none=True)
         self.full_gradients = full_gradients
         self._gathers = False
-        self._patches = Patches()
         self._reads: GradientReads | None = None
         self._replicas: Sequence[OptimizerParameters] = []
 
     @property
-    def _replaces_all_reduce(self) -> bool:
+    def replaces_all_reduce(self) -> bool:
+        """Whether gradients are combined in place of DDP's all-reduce."""
         return not self.is_alone
 
     @returns_str
@@ -173,10 +171,11 @@ class ShardedStepStrategy(EqualReplicasStrategy):
             for index, optimizer in enumerate(self.optimizers)
         ]
         if exchange is not None:
-            plugin = self.precision_plugin
-            self._patches.replace(plugin, "clip_grad_by_norm", self._clip_by_norm)
-            self._patches.replace(plugin, "clip_grad_by_value", self._clip_by_value)
-            self._patches.replace(plugin, AFTER_CLOSURE_HOOK, self._run_hooks)
+            step, plugin = self._step, self.precision_plugin
+            step.patches.replace(plugin, "clip_grad_by_norm", self._clip_by_norm)
+            step.patches.replace(plugin, "clip_grad_by_value", self._clip_by_value)
+            step.join(Phase.BEFORE_HOOKS, self._watch_hooks)
+            step.join(Phase.BEFORE_UPDATE, self._cut_gradients)
             self._gathers = self._needs_full_gradients(exchange)
             self._reads = None
             hooks = user_hooks(self._trainer, STEP_HOOKS)
@@ -192,22 +191,12 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         """Check that the optimizer supports sharding."""
         refuse_unsuited(self.optimizers)
 
-    def _begin_anew(self) -> None:
-        self._patches.remove()
-        super()._begin_anew()
-        self._evaluation.attach(self._trainer)  # above the new patches
-
     def _needs_full_gradients(self, exchange: Collectives) -> bool:
         """Return whether any rank does: a logging callback may exist on rank 0 only."""
         wanted = self.full_gradients
         if wanted is None:
             wanted = bool(user_hooks(self._trainer, STEP_HOOKS))
         return not exchange.all_equal(int(wanted), 0) or wanted
-
-    def teardown(self) -> None:
-        """Restore the methods of the precision plugin, and free the buffers."""
-        self._patches.remove()
-        super().teardown()
 
     def on_train_start(self) -> None:
         """Write the start message."""
@@ -243,12 +232,12 @@ class ShardedStepStrategy(EqualReplicasStrategy):
             kept = {x for other in self._replicas if other is not replica for x in other.listed}
             replica.begin_step(kept, has_scaler=self.has_scaler)
 
-    def _run_hooks(self, model: LightningModule, optimizer: Optimizer) -> None:
-        """Run ``on_before_optimizer_step`` and clipping, then shard the gradients that were gathered for them."""
-        # In every step: a hook may read gradients only now and then.
-        with nullcontext() if self._reads is None else self._reads.watch():
-            run_after_closure(self.precision_plugin, model, optimizer)
-        self._in_step(optimizer).cut_gradients(has_scaler=self.has_scaler)
+    def _watch_hooks(self, _: object) -> None:
+        if self._reads is not None:  # in every step: a hook may read gradients only now and then
+            self._step.scope.enter_context(self._reads.watch())
+
+    def _cut_gradients(self, replica: SlicedReplica) -> None:
+        replica.cut_gradients(has_scaler=self.has_scaler)
 
     def after_step(self, replica: OptimizerParameters) -> None:
         """Gather the slices of all ranks."""

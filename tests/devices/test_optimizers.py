@@ -8,7 +8,7 @@ from support.devices import DEVICE
 from support.parameters import gradients, parameters, run
 from support.settings import ONE_GRAPH
 
-from lightning_sgd.strategies._averaging.compensation import Step, probe
+from lightning_sgd.strategies._averaging.compensation import Kind, probe
 
 COUNT_ON_THE_HOST = {"TRSGD", "TRAdam", "MLBFGS"}
 """What they do next depends on a count, so a replayed graph would repeat one step for ever; they refuse."""
@@ -60,7 +60,7 @@ def test_an_optimizer_that_rejects_the_cpu_is_probed_on_its_device():
                 raise RuntimeError("expected input to be on cuda")
             return super().step(closure)
 
-    assert probe(Fused(on_device(parameters(torch.float32)))) == [Step.NORMALIZED_WITH_DECAY]
+    assert probe(Fused(on_device(parameters(torch.float32)))) == [Kind.NORMALIZED_WITH_DECAY]
 
 
 def test_devices_may_be_mixed(make, implementation):

@@ -461,16 +461,16 @@ def test_hooks_and_clipping_run_only_within_after_closure(algorithm, patches):
     )
     plugin = trainer.precision_plugin
 
-    def after_closure(module, optimizer):
+    def after_closure(original, module, optimizer):
         events.append("enter")
-        plugins.run_after_closure(plugin, module, optimizer)
+        original(module, optimizer)
         events.append("exit")
 
     def clip(optimizer, clip_val):
         events.append((optimizer, clip_val))
 
     record(patches, model, "on_before_optimizer_step", events)
-    patches.replace(plugin, plugins.AFTER_CLOSURE_HOOK, after_closure)
+    patches.wrap(plugin, plugins.AFTER_CLOSURE_HOOK, after_closure)
     patches.replace(plugin, f"clip_grad_by_{algorithm}", clip)
     trainer.fit(model)
     assert events == ["enter", "on_before_optimizer_step", (trainer.optimizers[0], 0.5), "exit"]

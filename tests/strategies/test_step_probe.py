@@ -8,7 +8,7 @@ import torch
 from torch import optim
 
 from lightning_sgd import MaSS, NovoGrad
-from lightning_sgd.strategies._averaging.compensation import ScaledStep, Step, probe
+from lightning_sgd.strategies._averaging.compensation import Kind, ScaledStep, probe
 
 
 def weights():
@@ -39,9 +39,9 @@ class Wrapper(optim.Optimizer):
 
 
 KNOWN = {
-    Step.PROPORTIONAL: [partial(optim.SGD, momentum=0.9), partial(optim.Adam, eps=1.0), MaSS],
-    Step.NORMALIZED: [optim.Adam, optim.Adagrad, optim.RAdam, optim.RMSprop, NovoGrad],
-    Step.NORMALIZED_WITH_DECAY: [
+    Kind.PROPORTIONAL: [partial(optim.SGD, momentum=0.9), partial(optim.Adam, eps=1.0), MaSS],
+    Kind.NORMALIZED: [optim.Adam, optim.Adagrad, optim.RAdam, optim.RMSprop, NovoGrad],
+    Kind.NORMALIZED_WITH_DECAY: [
         partial(optim.AdamW, lr=0.0, weight_decay=0.0),
         partial(optim.AdamW, lr=torch.tensor(0.1), fused=True, capturable=True),
         partial(optim.AdamW, betas=(torch.tensor(0.9), torch.tensor(0.99))),
@@ -84,9 +84,10 @@ def test_a_compiled_update_with_a_tensor_lr_is_compiled_once():
     graphs.clear()
     sum(params).sum().backward()
     for factor in 1.0, 1.5, 2.0:
-        step.optimizer.step(partial(step.scale, factor, kinds))
+        restore = step.scale(factor, kinds)
+        step.optimizer.step(lambda: None)
         addresses.add(step.optimizer.param_groups[0]["lr"])
-        step.restore()
+        restore()
         expected -= 0.125 * (factor + 0.5 * expected)
     assert [x[0, 0].item() for x in params] == pytest.approx([expected] * 2)
     assert (len(graphs), len(addresses), lr) == (1, 1, 0.125)
@@ -99,8 +100,9 @@ def test_only_normalized_steps_are_scaled_and_not_their_decay():
         param.grad = torch.full_like(param, 4.0)
     step = ScaledStep(optimizer := Adam(model))
     before = copy.deepcopy(optimizer.state_dict())
-    optimizer.step(lambda: step.scale(3.0, step.kinds()))
-    step.restore()
+    restore = step.scale(3.0, step.kinds())
+    optimizer.step(lambda: None)
+    restore()
     assert [x.item() for x in model.parameters()] == pytest.approx([2 - 0.3 - 0.1, 2 - 0.4 - 0.1])
     assert optimizer.state_dict() == before
     assert step.describe() == "compensated for Adam in 1 of 2 groups"
