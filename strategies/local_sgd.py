@@ -256,6 +256,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
             with meter.averaging(replica.tensors if self._peers else []):
                 self.average(replica)  # which subclasses may override
         else:
+            self._skip_average()
             self._rounds.synchronize(replica, fragment)
             if self.fragments == 1:
                 replica.share()

@@ -12,7 +12,7 @@ from itertools import starmap
 import torch
 from torch import Tensor, nn
 
-from lightning_sgd._tensors.devices import chunks
+from lightning_sgd._tensors.devices import chunks, sample_about
 from lightning_sgd._tensors.shards import full_tensor, is_sharded
 from lightning_sgd.functional.distributed.flat_buffers import real
 
@@ -55,10 +55,7 @@ def comparable_names(module: nn.Module) -> list[str]:
 
 
 def _sample(tensor: Tensor) -> Tensor:
-    flat = real(full_tensor(tensor.detach())).flatten()
-    # Odd, so that it does not stay in one column of a matrix of the usual sizes.
-    stride = len(flat) // NUM_SAMPLES | 1
-    return flat[::stride].to("cpu", copy=True)
+    return sample_about(real(full_tensor(tensor.detach())), NUM_SAMPLES).to("cpu", copy=True)
 
 
 def _is_cast_of(new: Tensor, old: Tensor) -> bool:

@@ -17,7 +17,7 @@ from lightning.fabric.strategies import STRATEGY_REGISTRY
 from lightning.fabric.strategies.strategy import Strategy as FabricStrategy
 from lightning.pytorch import Callback, Trainer
 from lightning.pytorch.accelerators import Accelerator
-from lightning.pytorch.strategies import DDPStrategy, Strategy, StrategyRegistry
+from lightning.pytorch.strategies import DDPStrategy, StrategyRegistry
 from packaging.version import Version
 
 from lightning_sgd._inputs._errors import deliberate
@@ -30,7 +30,7 @@ from lightning_sgd._lightning.namespaces import (
     is_standalone,
     matching,
 )
-from lightning_sgd._lightning.patches import Patches, require
+from lightning_sgd._lightning.patches import Patches
 
 C = TypeVar("C", bound=type)
 
@@ -112,23 +112,21 @@ class _FromTrainersPackage:
     def __set_name__(self, owner: type, name: str) -> None:
         self.name = name
 
-    def __get__(self, strategy: Strategy | None, owner: type) -> Any:
-        member = self._member(strategy)
+    def __get__(self, strategy: TrainerDDPStrategy | None, owner: type) -> Any:
+        member = getattr(DDPStrategy if strategy is None else strategy._base_class, self.name)
         return member if strategy is None else member.__get__(strategy, owner)
-
-    def _member(self, strategy: Strategy | None) -> Any:
-        return require(matching(getattr(strategy, "_accelerator", None), DDPStrategy), self.name)
 
 
 class _PropertyFromTrainersPackage(_FromTrainersPackage):
-    def __set__(self, strategy: Strategy, value: object) -> None:
-        self._member(strategy).__set__(strategy, value)
+    def __set__(self, strategy: TrainerDDPStrategy, value: object) -> None:
+        getattr(strategy._base_class, self.name).__set__(strategy, value)
 
 
 @in_both_packages
 class TrainerDDPStrategy(DDPStrategy):
     """``DDPStrategy`` for the Trainer of either package, which the accelerator identifies."""
 
+    _base_class = DDPStrategy
     _precision = None  # Fabric reads it before it sets the accelerator
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
@@ -156,7 +154,7 @@ class TrainerDDPStrategy(DDPStrategy):
         ):
             raise TypeError(_needs_trainer(self))
         expect_supported(accelerator, self)
-        self._accelerator = accelerator
+        self._accelerator, self._base_class = accelerator, matching(accelerator, DDPStrategy)
 
 
 # Fabric would call our strategies and their names invalid, without the reason; this lets the setter above give it.

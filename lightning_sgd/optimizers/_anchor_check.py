@@ -8,10 +8,11 @@ import torch
 from torch import Tensor, nn
 
 from lightning_sgd._inputs.validation import warn_at_user_line
+from lightning_sgd._tensors.devices import sample_about
 from lightning_sgd.optimizers._versions import Version
 
-NUM_TENSORS, CORNER = 4, 8
-"""How many parameters are sampled, and how many elements along each of their dimensions."""
+NUM_TENSORS, SAMPLE_SIZE = 4, 64
+"""How many parameters are sampled, and about how many elements of each."""
 
 MIN_JUMP_TO_PROGRESS, MIN_JUMP_TO_NORM = 3, 0.1
 """Smaller changes are taken for part of the algorithm, such as a projection or an average over ranks."""
@@ -32,12 +33,12 @@ class AnchorCheck:
             if anchor is not None and type(param) in (Tensor, nn.Parameter)
         ]
         chosen = pairs[:: len(pairs) // (NUM_TENSORS + 1) + 1]
-        self._samples = [(p, anchor, _corner(p).clone(), Version(p)) for p, anchor in chosen]
+        self._samples = [(p, anchor, _sample(p).clone(), Version(p)) for p, anchor in chosen]
 
     def before_pull(self) -> None:
         """Warn if the weights have jumped much farther since the last step than the stage had moved them."""
         written = [
-            torch.stack([_corner(param).to(last), _corner(anchor), last]).reshape(3, last.numel())
+            torch.stack([_sample(param).to(last), _sample(anchor), last])
             for param, anchor, last, version in self._samples
             if not version.matches(param) and param.shape == anchor.shape
         ]
@@ -54,5 +55,5 @@ class AnchorCheck:
             )
 
 
-def _corner(tensor: Tensor) -> Tensor:
-    return tensor.detach()[(slice(CORNER),) * tensor.ndim].real
+def _sample(tensor: Tensor) -> Tensor:
+    return sample_about(tensor, SAMPLE_SIZE).real

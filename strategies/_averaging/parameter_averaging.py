@@ -81,6 +81,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     _compensates = False  # for the shortening that the rounds measure
     _has_changed = False  # whether this step has frozen or unfrozen a layer
     _clipping: UserClipping | None = None
+    _has_skipped_average = False
     warmup_steps = 0
     fragments = 1
     _takes_shards = True
@@ -167,6 +168,17 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         assert self.common_model is not None
         return self.common_model.average(replica, measure=measure)
 
+    def _skip_average(self) -> None:
+        """Warn once of a round that does not call a subclass's :meth:`average`."""
+        is_overridden = type(self).average is not ParameterAveragingStrategy.average
+        if is_overridden and self.is_global_zero and not self._has_skipped_average:
+            self._has_skipped_average = True
+            warn_no_effect(
+                f"The rounds skip `{type(self).__name__}.average`: only a plain, blocking average of a whole optimizer "
+                "calls it. Override `after_step`, or use LocalSGDStrategy without `compression`, `lr_compensation`, "
+                "`fragments` and `outer_optimizer`."
+            )
+
     def describe_alone(self) -> str:
         """Say nothing: the mean of one model is that model."""
         return ""
@@ -236,6 +248,10 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         if self._layout.inside is not None and not self._layout.is_sharded:
             return True
         return self.num_replicas > 1 and any(r.num_steps < self.warmup_steps for r in self.replicas)
+
+    @property
+    def needs_gradients(self) -> bool:
+        return self.replaces_all_reduce or self.has_gradient_state
 
     def _defer_joint_round(self) -> None:
         self._rounds.is_in_batch = True

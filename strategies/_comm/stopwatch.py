@@ -72,12 +72,12 @@ class Stopwatch:
 
     def start(self) -> None:
         """Begin an interval; one that was not ended is forgotten."""
-        self._begin = self._mark()
+        self._begin = self.mark()
 
     def stop(self) -> None:
         """End the interval, if there is one."""
         if self._begin is not None:
-            self._unread.append((self._begin, self._mark()))
+            self._unread.append((self._begin, self.mark()))
             self._begin = None
         self.poll()
 
@@ -103,7 +103,14 @@ class Stopwatch:
             self._read_first()
         return self._milliseconds / 1e3
 
-    def _mark(self) -> Event:
+    def add(self, begin: Event, end: Event) -> None:
+        """Add the interval between two results of :meth:`mark`."""
+        self._unread.append((begin, end))
+        if len(self._unread) >= 64:
+            self.poll()
+
+    def mark(self) -> Event:
+        """Return the present moment of the device."""
         event = self.new_event()
         event.record()
         return event

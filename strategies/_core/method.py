@@ -205,6 +205,11 @@ class Family(Method):
         """Whether the next step combines gradients in place of DDP, whose mean user code may expect after backward."""
         return False
 
+    @property
+    def needs_gradients(self) -> bool:
+        """Whether :meth:`before_step` acts, so that the next step must go through Lightning."""
+        return self.replaces_all_reduce
+
     def follow_parameters(self, replica: OptimizerParameters) -> None:
         """Follow layers that were frozen or unfrozen since the last step."""
         replica.update()

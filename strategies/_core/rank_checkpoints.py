@@ -302,11 +302,12 @@ class RankCheckpoints:
             self._random_states.release()
             self._random_states = None
 
-    def restore_random_states(self) -> None:
+    def restore_random_states(self) -> bool:
         """Restore the random generators, if this is the first batch of a resumed run."""
         if self._random_states is not None:
             self._random_states.on_first_batch()
             self._random_states = None
+        return True
 
 
 @contextmanager

@@ -43,26 +43,29 @@ class Step:
 
     Attributes:
         scope: Contexts that last until Lightning's next part has returned: the closure, the hooks, or the update.
-        patches: Of the precision plugin and the loops, until the run ends.
+        run_scope: Contexts that last until the run ends.
+        patches: Of the precision plugin and the loops, for as long.
         has_hooks: Whether user code on any rank may write the weights between the closure and ``BEFORE_UPDATE``.
         is_updating: Whether an update or its round has begun to change the weights, and has not finished.
     """
 
     def __init__(self, method: Family) -> None:
-        self.method, self.patches, self.scope = method, Patches(), ExitStack()
+        self.method, self.patches = method, Patches()
+        self.scope, self.run_scope = ExitStack(), ExitStack()
         self.detach()
 
     def detach(self) -> None:
         """End a run."""
         self.scope.close()
-        self.patches.remove()
+        self.run_scope.close()
         self._joined: dict[Phase, dict[Any, Callable[..., object]]] = {x: {} for x in Phase}
         self.local_gradients: LocalGradientCheck | None = None
         self.has_hooks = self.is_updating = self._is_judged = self._has_restarted = False
 
     def attach(self, trainer: Trainer) -> None:
         """Begin a run, or continue it with other optimizers."""
-        self.patches.remove()
+        self.run_scope.close()
+        self.run_scope.enter_context(self.patches)
         self.patches.wrap(trainer.precision_plugin, AFTER_CLOSURE_HOOK, self._run_hooks)
         for phase, joined in self._joined.items():
             self._joined[phase] = {key: x for key, x in joined.items() if key[1] is None}
@@ -78,6 +81,11 @@ class Step:
         for key, function in list(self._joined[phase].items()):
             if key[1] in (None, *replica) and function(*replica) is True:
                 del self._joined[phase][key]
+
+    def expect_stale_gradients(self) -> None:
+        """Keep frozen parameters from moving, where Lightning does not set all gradients to ``None`` before a step."""
+        self.join(Phase.GRADIENTS_READY, lambda replica: drop_stale_gradients(replica.optimizer))
+        self.join(Phase.END, lambda replica: note_applied_gradients(replica.optimizer))
 
     def run(
         self, replica: OptimizerParameters, closure: Callable[[], Any], update: Callable[..., Any]
@@ -110,7 +118,6 @@ class Step:
     def gradients_ready(self, replica: OptimizerParameters, *, may_be_empty: bool = True) -> bool:
         """Let the method process the gradients, and tell whether the step counts."""
         method, loads, self._is_judged = self.method, self.method.reloads, False
-        drop_stale_gradients(replica.optimizer)
         self.call(Phase.GRADIENTS_READY, replica)
         # Hooks may still restore perturbed weights, but state that enters the gradient cannot wait for them.
         if loads is not None and (
@@ -157,7 +164,6 @@ class Step:
         self.is_updating = False
         if loads is not None:
             loads.after_step()
-        note_applied_gradients(replica.optimizer)
         if self.local_gradients is not None and not method.replaces_all_reduce:
             self.local_gradients = None
 

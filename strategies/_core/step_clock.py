@@ -12,7 +12,7 @@ from lightning_sgd._run.length import num_batches_done
 from lightning_sgd._tensors.samples import loader_batch_size
 from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.functional.distributed.traffic import Traffic
-from lightning_sgd.strategies._comm.stopwatch import Stopwatch
+from lightning_sgd.strategies._comm.stopwatch import Event, Stopwatch
 
 FIRST_STEPS = 4
 """These compile kernels and allocate buffers. They are discarded as soon as another one begins."""
@@ -45,7 +45,7 @@ class StepClock:
 
     def __init__(self, trainer: Trainer, read: Callable[[], Traffic]) -> None:
         self._trainer, self._read = trainer, read
-        self._begin: tuple[Traffic, int] | None = None
+        self._begin: tuple[Traffic, int, Event] | None = None
         self._is_warm = False
         self._reset()
 
@@ -58,32 +58,27 @@ class StepClock:
 
     def begin_batch(self) -> None:
         """End the previous batch, and time the next."""
-        self._end_batch(counts := self._read())
+        now = self.pause()
         if not self._is_warm and self.traffic.num_steps >= FIRST_STEPS:
             self._is_warm = True
             self._reset()
-        self._begin = counts, self._trainer.global_step
-        self._all.start()
-        self._quiet.start()
+        self._begin = now
 
-    def pause(self) -> None:
-        """Stop until the next batch begins."""
-        self._end_batch(self._read())
-
-    def _end_batch(self, counts: Traffic) -> None:
-        if self._begin is None:
-            return
-        (before, step), self._begin = self._begin, None
-        new = counts - before
-        new.num_steps = int(self._trainer.global_step > step)
-        self.traffic += new
-        self._num_batches += 1
-        self._all.stop()
-        if new.num_bytes == 0:
-            self._quiet.stop()
-            self._num_quiet += 1
-            self._has_quiet_steps |= bool(new.num_steps)
-        self._quiet.cancel()
+    def pause(self) -> tuple[Traffic, int, Event]:
+        """Stop until the next batch begins; return the counts, the step and the time."""
+        counts, step, end = now = self._read(), self._trainer.global_step, self._all.mark()
+        if self._begin is not None:
+            (before, first_step, begin), self._begin = self._begin, None
+            new = counts - before
+            new.num_steps = int(step > first_step)
+            self.traffic += new
+            self._num_batches += 1
+            self._all.add(begin, end)
+            if new.num_bytes == 0:
+                self._quiet.add(begin, end)
+                self._num_quiet += 1
+                self._has_quiet_steps |= bool(new.num_steps)
+        return now
 
     def times(self) -> StepTimes:
         """Return the means, which wait for the device."""

@@ -35,6 +35,7 @@ from lightning_sgd.strategies._comm.finite_means import FiniteMeans
 from lightning_sgd.strategies._comm.objects import broadcast_value
 from lightning_sgd.strategies._comm.replica_groups import ReplicaGroup
 from lightning_sgd.strategies._core.common_model import CommonModel
+from lightning_sgd.strategies._core.direct_steps import DirectSteps
 from lightning_sgd.strategies._core.evaluation import Evaluation
 from lightning_sgd.strategies._core.method import Family
 from lightning_sgd.strategies._core.rank_checkpoints import Rank, RankCheckpoints
@@ -80,7 +81,8 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
     keeps_random_states = True
     """Read by the examination before the first step."""
 
-    _has_checkpoint_formats = False
+    _has_checkpoint_formats = _overrides_step = False
+    _direct_steps: DirectSteps | None = None
 
     def __init__(
         self,
@@ -248,6 +250,9 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
         requirements.refuse_unsupported(self, self.against_sync_batchnorm, self._takes_shards)
         self._layout.reshard(self._module)
         self._step.join(Phase.AFTER_BACKWARD, self._refuse_unattached)
+        clears = {getattr(type(each), "zero_grad", None) for each in self.optimizers}
+        if clears != {Optimizer.zero_grad} or user_hooks(self._trainer, ["optimizer_zero_grad"]):
+            self._step.expect_stale_gradients()
 
     def _refuse_unattached(self) -> bool:
         requirements.refuse_unattached(self)
@@ -255,6 +260,8 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
 
     def _begin_with_optimizers(self) -> None:
         self._step.attach(self._trainer)
+        self._direct_steps = None
+        self._overrides_step = bool(user_hooks(self._trainer, ["optimizer_step"]))
         self._check_optimizers()
         self.begin()
         for replica in self.replicas:
@@ -319,7 +326,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
 
     def _repeat_initial_weights(self, *_: object) -> bool:
         """Apply ``initial_weights`` to parameters that hooks or the first forward pass have initialized anew."""
-        is_new = not any(replica.num_steps for replica in self.replicas)
+        is_new = all(each.is_shared and not each.num_steps for each in self.replicas)
         if self.exchange is None or not (is_new and self._needs_equal_start):
             return True
         self._layout.reshard(self._module)
@@ -333,6 +340,8 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Return the loss, or a constant if there is none, so that this rank steps together with the others."""
         output = super().training_step(*args, **kwargs)
+        if self._direct_steps is not None and not self._module.automatic_optimization:
+            self._direct_steps.count()
         self._step.call(Phase.AFTER_TRAINING_STEP)
         if output is not None or self.is_alone or not self._module.automatic_optimization:
             return output
@@ -348,14 +357,15 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
         return torch.zeros((), device=self.root_device, requires_grad=True)
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
-        """Restore the random generators before the first batch, and expect ranks to differ from now on."""
+        """Follow the optimizers, and expect ranks to differ from now on."""
         if self.step_clock is not None:
             self.step_clock.begin_batch()
-        self._checkpoints.restore_random_states()
         if len(self.optimizers) != len(self.replicas):
             self._begin_anew()
         self._follow_optimizers()
         self.mark_diverged()
+        if self._overrides_step or not self._module.automatic_optimization:
+            self._direct_steps = self._direct_steps or DirectSteps(self._step, self._trainer)
         self._step.call(Phase.BATCH_START)
 
     def _follow_optimizers(self) -> None:
@@ -455,7 +465,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
                 self.shared_stop.leave()
 
     def _tear_down(self) -> None:
-        self.step_clock = None
+        self.step_clock = self._direct_steps = None
         self._step.detach()
         self._evaluation.detach()
         self._grace_period.remove()
@@ -512,6 +522,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
         states = list(map(sharded_for, self.optimizers, checkpoint["optimizer_states"]))
         super().load_optimizer_state_dict({**checkpoint, "optimizer_states": states})
         self._checkpoints.restore(self._trainer, checkpoint)
+        self._step.join(Phase.BATCH_START, self._checkpoints.restore_random_states)
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """Return the state dictionary of the common model; all ranks must call this together."""

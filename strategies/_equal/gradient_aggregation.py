@@ -113,6 +113,10 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
         return super().is_alone and self.workers == "rank"
 
     @property
+    def needs_gradients(self) -> bool:
+        return not (self.is_alone and self.is_identity_on_one_rank)
+
+    @property
     def num_shards(self) -> int:
         """Number of parts of the gradient, of which each rank combines one."""
         return self.num_ranks

@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
 from lightning_sgd._inputs.validation import Words, expect, warn_outside_intended_use
+from lightning_sgd._tensors.devices import sample_about
 from lightning_sgd._tensors.watcher import Watcher
 from lightning_sgd.functional.distributed.flat_buffers import elements
 from lightning_sgd.strategies._comm.collectives import Collectives
@@ -71,7 +72,7 @@ class MasterWeightCheck:
 
 
 def _sample(tensor: Tensor) -> Tensor:
-    return elements(tensor.detach()).flatten()[:SAMPLE_SIZE]
+    return sample_about(elements(tensor.detach()), SAMPLE_SIZE)
 
 
 class _Messages(Watcher):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, field
 from itertools import groupby
@@ -52,7 +53,7 @@ class Sampler:
     @torch.no_grad()
     def take(self) -> Sample:
         """Return a sample on the devices."""
-        if (addresses := list(map(_address, self.params))) != self.addresses:
+        if (addresses := _addresses(self.params)) != self.addresses:
             self.addresses, tensors = addresses, list(map(_readable, self.params))
             groups = [list(each) for _, each in groupby(tensors, lambda x: (x.device, x.dtype))]
             self._views = [list(map(_middle, group)) for group in groups]
@@ -67,10 +68,23 @@ class Sampler:
         return Sample([*map(torch.cat, self._views), *sums], self._columns)
 
 
-def line_checksum(param: Tensor) -> Tensor:
-    """Sum the bits of one line of a parameter, with one kernel."""
-    line = _line(_readable(param))
-    return line.view(getattr(torch, f"int{8 * line.itemsize}")).sum()
+class LineChecksums:
+    """Sums the bits of one line of a parameter, with one kernel."""
+
+    _addresses: list[int] | None = None
+
+    def of(self, params: list[Tensor]) -> list[Tensor]:
+        if (addresses := _addresses(params)) != self._addresses:
+            self._addresses, lines = addresses, (_line(_readable(x)) for x in params)
+            self._lines = [x.view(getattr(torch, f"int{8 * x.itemsize}")) for x in lines]
+        return [x.sum() for x in self._lines]
+
+
+def _addresses(params: list[Tensor]) -> list[int]:
+    with suppress(RuntimeError, ValueError):
+        if all(addresses := list(map(Tensor.data_ptr, params))):
+            return addresses
+    return list(map(_address, params))
 
 
 def _address(param: Tensor) -> int:

@@ -21,7 +21,7 @@ from lightning_sgd.functional.distributed.flat_buffers import same_tensors, uniq
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._comm.fingerprints import fingerprint
 from lightning_sgd.strategies._comm.roll_call import RollCall
-from lightning_sgd.strategies._guards.reload_history import History, Sample, Sampler, line_checksum
+from lightning_sgd.strategies._guards.reload_history import History, LineChecksums, Sample, Sampler
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 
 MAX_UNREAD = 128
@@ -40,7 +40,7 @@ class _Hook(partial[None]):
 class ReloadWatch:
     """Samples the weights from which each step starts, and listens to ``load_state_dict``.
 
-    On a device, samples are read only if the version counters show a write, or before a round.
+    Samples are read before a round, or after a write: version counters show it, and on the CPU a checksum too.
 
     Args:
         exchange: Connects the ranks that decide together; ``None`` if this one decides alone.
@@ -68,7 +68,9 @@ class ReloadWatch:
     ) -> None:
         self._module, self._replicas, self._warns_after = module, replicas, warns_after
         self._exchange, self._roll_call = exchange, roll_call
+        self._is_alone = exchange is None or exchange.peers.num_ranks == 1
         self._removers: list[Callable[[], None]] = []
+        self._checksums = LineChecksums()
         self._was_written = self._had_load = self._is_new_batch = False
         self.load_state_dict(_EARLIER.get(module, {}))
         for replica in replicas:
@@ -117,7 +119,7 @@ class ReloadWatch:
         return versions, [each.addresses for each in self._samplers]
 
     def _traced(self) -> list[Tensor]:
-        return [*self._trace, *map(line_checksum, self._witness)]
+        return [*self._trace, *self._checksums.of(self._witness)]
 
     def _decode(self, samples: list[Sample], parts: Iterable[Tensor]) -> tuple[int, Tensor]:
         rows = [each.matrix(list(islice(parts, len(each.parts)))) for each in samples]
@@ -142,12 +144,12 @@ class ReloadWatch:
 
     def begin_batch(self) -> None:
         """Note at which weights the first batch after a step starts."""
-        self._trace[2:] = self._trace[2:3] or map(line_checksum, self._witness)
+        self._trace[2:] = self._trace[2:3] or self._checksums.of(self._witness)
         self._is_new_batch = True
 
     def after_backward(self) -> None:
         """Note at which weights the gradient was taken."""
-        self._trace[3:] = map(line_checksum, self._witness)
+        self._trace[3:] = self._checksums.of(self._witness)
 
     def before_update(self, replica: OptimizerParameters, *, is_quiet: bool) -> list[Tensor]:
         """Judge the weights from which the optimizer steps; a roll call must follow if it ``is_quiet``."""
@@ -157,19 +159,17 @@ class ReloadWatch:
         stepped = (x for x in reversed(replica.tensors) if x.grad is not None)
         # A weight rather than its bias, whose few elements may return by chance.
         self._witness = sorted(islice(stepped, 2), key=torch.numel)[-1:] or replica.tensors[-1:]
-        first = (
-            trace[-1:]
-            if same_tensors(witness, self._witness)
-            else map(line_checksum, self._witness)
-        )
-        self._trace, self._is_new_batch = list(first), False
+        is_same, self._is_new_batch = same_tensors(witness, self._witness), False
+        self._trace = trace[-1:] if is_same else self._checksums.of(self._witness)
         is_written, self._had_load = self._stamp != self._versions(), bool(history.loaded)
         # A write in every step must not make the host wait in every step.
         is_due = self._had_load or (is_written and not self._was_written)
-        if is_due or len(self._unread) >= MAX_UNREAD or all(x.is_cpu for x in self._trace):
+        if all(x.is_cpu for x in self._trace):
+            is_due |= len(trace) < 3 or not int(trace[0]) != int(trace[1]) == int(trace[-1])
+        if is_due or len(self._unread) >= MAX_UNREAD:
             self._read()
         self._was_written = is_written
-        new = self._new(history.loaded, history.recent.get("step"), earlier)
+        new = self._new(history.loaded, history.recent["step"], earlier) if self._had_load else {}
         found = self._agree(history.has_returned, self.marked, new, is_quiet=is_quiet)
         history.has_returned, history.loaded, self.marked = False, [], []
         return found
@@ -183,7 +183,7 @@ class ReloadWatch:
 
     def after_step(self) -> None:
         """Note where the step and its round have left the weights."""
-        self._trace[1:], self._stamp = map(line_checksum, self._witness), self._versions()
+        self._trace[1:], self._stamp = self._checksums.of(self._witness), self._versions()
         for kind in "own", "common":
             self._history.recent.pop(kind, None)
         # A load may recur, to restore these weights after a perturbation.
@@ -203,11 +203,9 @@ class ReloadWatch:
         new = self._new(history.loaded, rows, list(history.recent.values()))
         return self._agree(is_back or history.has_returned, self.marked, new)
 
-    def _new(
-        self, names: list[str], rows: Tensor | None, earlier: list[Tensor]
-    ) -> dict[Tensor, bool]:
+    def _new(self, names: list[str], rows: Tensor, earlier: list[Tensor]) -> dict[Tensor, bool]:
         """Tell for each of the named parameters whether it differs from all earlier samples."""
-        if not names or rows is None:
+        if not names:
             return {}
         named = dict(self._module.named_parameters(remove_duplicate=False))
         loaded = set(self._trained).intersection(map(named.get, names))
@@ -230,8 +228,11 @@ class ReloadWatch:
         exchange, roll_call = self._exchange, self._roll_call
         new = new if new and any(new.values()) else {}
         # Equal replicas stay equal under any edit, such as that of Lookahead.
-        is_alone = exchange is None or exchange.peers.num_ranks == 1
-        if new and not is_over_common and (is_alone or all(x.is_shared for x in self._replicas)):
+        if (
+            new
+            and not is_over_common
+            and (self._is_alone or all(x.is_shared for x in self._replicas))
+        ):
             self._warn(not (is_back or marked))
             new = {}
         if not (is_back or marked or new):
@@ -300,9 +301,12 @@ class ReloadWatch:
     def release(self) -> None:
         """Let go of the ranks, the hooks, and the views, which would keep the memory of the weights on a device."""
         if self._removers:
+            if all(x.is_cpu for x in self._trace):  # a device may be stuck in a failed exchange
+                self._read()
             state = self._history.state_dict() | self._positions()
             _EARLIER[self._module] = {key: state[key] for key in ("seen", "offset", "groups")}
         self._exchange = self._roll_call = None
+        self._checksums, self._is_alone = LineChecksums(), True
         self._samplers = [Sampler(each.params) for each in self._samplers]
         self._listen([])
 

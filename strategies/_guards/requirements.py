@@ -114,12 +114,11 @@ def refuse_unattached(strategy: DDPStrategy, *, has_gradients: bool = True) -> N
 def replica_of(optimizer: torch.optim.Optimizer, replicas: Sequence[ReplicaT]) -> ReplicaT:
     """Return the replica of an optimizer, or raise if the trainer does not know it."""
     found = [replica for replica in replicas if replica.optimizer is optimizer]
-    got, expected = (
-        Words(f"another {type(optimizer).__name__}"),
-        "in `trainer.optimizers` when the batch starts",
-    )
-    remedy = "Assign that list in a hook such as `on_train_epoch_start`."
-    expect(bool(found), "optimizer", expected, got, remedy)
+    if not found:
+        expected = "in `trainer.optimizers` when the batch starts"
+        remedy = "Assign that list in a hook such as `on_train_epoch_start`."
+        got = Words(f"another {type(optimizer).__name__}")
+        expect(bool(found), "optimizer", expected, got, remedy)
     return found[0]
 
 
@@ -131,12 +130,13 @@ def refuse_second_gradient(optimizer: torch.optim.Optimizer) -> None:
 
 
 def warn_of_unseen_steps(replicas: Sequence[OptimizerParameters], name: str) -> None:
-    """Warn of an optimizer that has stepped without the strategy."""
+    """Warn at the end of a run of weights that were updated without the ``step`` of any torch optimizer."""
+    is_idle = not any(replica.num_steps for replica in replicas)
     for replica in replicas:
-        if replica.num_steps == 0 and replica.optimizer.state:
+        has_moved = replica.optimizer.state or (is_idle and not replica.is_shared)
+        if replica.num_steps == 0 and has_moved:
             warn_no_effect(
-                f"{name} saw no step of optimizer {replica.index}. Call `step` of what "
-                "`self.optimizers()` returns, not of the torch optimizer itself."
+                f"{name} saw no step of optimizer {replica.index}. Call `step` of what `self.optimizers()` returns."
             )
 
 

@@ -293,6 +293,11 @@ class HogwildStrategy(EqualReplicasStrategy):
             self.delays.read()
         return super().training_step(*args, **kwargs)
 
+    @property
+    def needs_gradients(self) -> bool:
+        """Whether gradients are filtered, or ranks take turns between gradient and update."""
+        return self.update_filter is not None or (self.lockstep and self.exchange is not None)
+
     def before_step(self, replica: OptimizerParameters) -> None:
         """Filter the gradients; in lockstep, wait for this rank's turn to write."""
         if self.shared is not None:

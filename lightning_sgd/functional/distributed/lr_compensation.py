@@ -18,6 +18,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from lightning_sgd._tensors.devices import sample_elements
 from lightning_sgd.functional.distributed.flat_buffers import elements
 from lightning_sgd.functional.precision import accumulation_dtype
 
@@ -45,10 +46,9 @@ def sample(values: Sequence[Tensor], params: Sequence[Tensor]) -> list[tuple[tor
     stride, first = sample_stride(sum(x.numel() for x in values), SAMPLE_SIZE), 0
     groups: dict[tuple[torch.dtype, torch.device], list[Tensor]] = {}
     for tensor, param in zip(values, params, strict=True):
-        part = tensor.flatten()[first::stride]
-        first = (first - tensor.numel()) % stride
         group = groups.setdefault((param.dtype.to_real(), tensor.device), [])
-        group.append(part if tensor.is_contiguous() else part.clone())  # frees the flattened copy
+        group.append(sample_elements(tensor, stride, first))
+        first = (first - tensor.numel()) % stride
     return [(dtype, torch.cat(x).to(accumulation_dtype(dtype))) for (dtype, _), x in groups.items()]
 
 

@@ -1,0 +1,158 @@
+"""See the steps that bypass Lightning's optimizer, as with ``use_pl_optimizer=False`` or SAM's ``second_step``."""
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from lightning.pytorch import Trainer
+from torch import Tensor
+from torch.optim.optimizer import (
+    Optimizer,
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
+
+from lightning_sgd._inputs.validation import Words, expect, warn_no_effect
+from lightning_sgd.strategies._comm.fingerprints import checksums
+from lightning_sgd.strategies._core.step import Phase, Step
+from lightning_sgd.strategies._weights.parameters import OptimizerParameters
+
+
+class DirectSteps:
+    """Counts one step at the end of a batch for parameters that were stepped in it, but not through Lightning.
+
+    An optimizer with the parameter groups of one of the Trainer's gets the phases before the update in torch's global
+    hook. Any other may be an inner loop whose steps are undone, so it gets them late, if the weights have moved.
+    """
+
+    def __init__(self, step: Step, trainer: Trainer) -> None:
+        self._step, self._method, self._module = step, step.method, trainer.lightning_module
+        self._is_in_batch, self._warnings = False, set[str]()
+        self._outer: Optimizer | None = None  # which is updating, and may call others
+        self._begun: dict[OptimizerParameters, bool] = {}  # in this batch; true until counted here
+        self._others: list[Optimizer] = []  # which have stepped without the phases
+        self._before: dict[Tensor, int] = {}  # checksums, unless such steps are known to last
+        self._trained_late: set[Tensor] = set()
+        step.expect_stale_gradients()
+        step.join(Phase.BATCH_START, self._begin_batch)
+        step.join(Phase.BEGIN, self._begin_step)
+        step.run_scope.enter_context(register_optimizer_step_pre_hook(self._before_update))
+        step.run_scope.enter_context(register_optimizer_step_post_hook(self._after_update))
+        loop = trainer.fit_loop.epoch_loop
+        progress = loop.automatic_optimization.optim_progress.optimizer.step
+        step.patches.wrap(progress, "increment_completed", self._end_optimizer_step)
+        step.patches.wrap(loop, "on_advance_end", self._end_batch)
+        if (scaler := getattr(trainer.precision_plugin, "scaler", None)) is not None:
+            step.patches.wrap(scaler, "step", self._step_scaler)
+
+    def _begin_batch(self) -> None:
+        self._is_in_batch, self._begun = True, {}
+
+    def _begin_step(self, replica: OptimizerParameters) -> None:
+        self._begun[replica] = False
+
+    def _end_optimizer_step(self, original: Callable[[], None]) -> None:
+        self.count()  # before `global_step` rises, as in any step
+        original()
+
+    def _end_batch(self, original: Callable[..., None], *args: Any) -> None:
+        self.count()
+        self._is_in_batch = False
+        original(*args)
+
+    def _step_scaler(self, original: Any, /, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+        """See a step even if the scaler skips it, which it may do on one rank only."""
+        self._before_update(optimizer)
+        output = original(optimizer, *args, **kwargs)
+        self._after_update(optimizer)
+        return output
+
+    def _before_update(self, optimizer: Optimizer, *_: object) -> None:
+        if not self._is_in_batch:
+            return
+        if torch.compiler.is_compiling():  # anything more would break the user's graph
+            self._others.append(optimizer)
+        elif (replica := self._owner(optimizer)) is None:
+            self._others.append(optimizer)
+            new = list(self._uncounted(optimizer).difference(self._before, self._trained_late))
+            self._before.update(zip(new, checksums(new), strict=True))
+        elif self._outer is not None or self._method.needs_gradients:
+            self._others.append(optimizer)
+        elif self._begun.get(replica, True):
+            if replica not in self._begun:
+                self._begin(replica)
+            self._step.call(Phase.UPDATE, replica)
+            self._outer, replica.is_shared = optimizer, False
+
+    def _after_update(self, optimizer: Optimizer, *_: object) -> None:
+        if not torch.compiler.is_compiling() and optimizer is self._outer:
+            self._outer = None
+            self._step.scope.close()
+
+    def _begin(self, replica: OptimizerParameters) -> None:
+        self._step.call(Phase.BEGIN, replica)
+        self._begun[replica], replica.loss = True, None
+        self._step.gradients_ready(replica, may_be_empty=False)
+        self._step.before_update(replica)
+
+    def count(self) -> None:
+        """Finish the steps of this batch so far; all ranks call this together."""
+        if self._outer is not None:  # the user has caught its exception
+            self._after_update(self._outer)
+        self._is_in_batch = False  # the optimizers of a round are not the user's
+        for optimizer in dict.fromkeys(self._others):
+            params = self._uncounted(optimizer)
+            before = [self._before.get(x) for x in params]
+            if params and (None in before or before != checksums(list(params))):
+                self._begin_late(optimizer, params)
+        self._others, self._before = [], {}
+        for replica in filter(self._begun.get, self._method.replicas):
+            self._begun[replica] = False
+            self._step.after_update(replica)
+            self._step.call(Phase.END, replica)
+        self._is_in_batch = True
+
+    def _begin_late(self, optimizer: Optimizer, params: set[Tensor]) -> None:
+        method, name, stepped = self._method, type(self._method).__name__, type(optimizer).__name__
+        self._trained_late |= params
+        others = (each for each in method.replicas if not params.isdisjoint(each.listed))
+        holders = [owner] if (owner := self._owner(optimizer)) else list(others)
+        if not holders and method.num_ranks > 1:
+            self._warn(
+                f"{name} neither counts nor synchronizes the steps of {stepped}, because no optimizer of the Trainer "
+                "has its parameters. Return it from `configure_optimizers`."
+            )
+        for replica in holders:
+            expect(
+                not method.needs_gradients,
+                "optimizer.step",
+                f"called through Lightning, since this {name} needs the gradient before the update",
+                Words(f"a direct step of {stepped}"),
+                "Call `step` of what `self.optimizers()` returns; for SAM, configure its base optimizer. Or use "
+                "LocalSGDStrategy without `warmup_steps`, `drift_correction` and `ranks_per_replica`.",
+            )
+            if getattr(method, "lr_compensation", False):
+                self._warn(
+                    f"`lr_compensation` has no effect on direct steps of {stepped}, which is compiled or not one of "
+                    "the Trainer's. Call `step` of what `self.optimizers()` returns."
+                )
+            replica.is_shared, self._step.has_hooks = False, True
+            self._begin(replica)
+
+    def _owner(self, optimizer: Optimizer) -> OptimizerParameters | None:
+        groups = set(map(id, optimizer.param_groups))
+        replicas = self._method.replicas
+        return next((x for x in replicas if groups & set(map(id, x.optimizer.param_groups))), None)
+
+    def _uncounted(self, optimizer: Optimizer) -> set[Tensor]:
+        """Return its parameters among ours, unless a step of theirs has begun in this batch."""
+        if (owner := self._owner(optimizer)) is not None:
+            return set(() if owner in self._begun else owner.listed)
+        ours = set(self._module.parameters()).union(*(x.listed for x in self._method.replicas))
+        ours = ours.difference(*(each.listed for each in self._begun))
+        return ours.intersection(x for group in optimizer.param_groups for x in group["params"])
+
+    def _warn(self, message: str) -> None:
+        if message not in self._warnings and self._module.global_rank == 0:
+            self._warnings.add(message)
+            warn_no_effect(message)
