@@ -1,4 +1,4 @@
-"""Time what an exchange costs however small the model is, on two ranks over loopback.
+"""Time what a step and an exchange cost however small the model is, on two ranks over loopback.
 
 python benchmarks/round_overhead.py
 """
@@ -10,6 +10,7 @@ from typing import Any
 
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.demos.boring_classes import BoringModel
+from lightning.pytorch.strategies import DDPStrategy
 from torch import tensor
 
 from lightning_sgd import LocalSGDStrategy, OverlapLocalSGDStrategy
@@ -49,10 +50,14 @@ def step_time(kind: Any, **settings: Any) -> float:
 
 
 def main() -> None:
-    """Print what an exchange in every step adds to a run without any."""
+    """Print the time per step beside DDP's, and what an exchange in every step adds to a run without any."""
     logging.disable(logging.WARNING)
     warnings.simplefilter("ignore")
     alone = step_time(LocalSGDStrategy, period=None)
+    ddp = step_time(DDPStrategy)
+    for period in 4, NUM_STEPS:
+        ms = step_time(LocalSGDStrategy, period=period, compression="int2", lr_compensation=True)
+        print(f"int2 every {period} steps: {ms:.2f} ms per step, {ms / ddp:.2f} times DDP's")
     for kind, outer in (LocalSGDStrategy, "average"), (OverlapLocalSGDStrategy, "delayed_average"):
         for name in (None, "int2"):
             ms = step_time(

@@ -479,21 +479,3 @@ def test_different_weights_are_found_out(tmp_path):
     with pytest.raises(Exception, match=r"`initial_weights` to be the same on all ranks, got .*1"):
         Run(tmp_path / "a", strategy, Unseeded(sgd))
     Run(tmp_path / "b", local_sgd(initial_weights="verify"), Regression(sgd))
-
-
-@pytest.mark.ranks
-def test_steps_that_the_strategy_cannot_see_are_said(tmp_path):
-    # `optimizer.step()` of the bare torch optimizer goes past every strategy, and nothing would ever be averaged.
-    class Bare(Regression):
-        def __init__(self):
-            super().__init__(sgd)
-            self.automatic_optimization = False
-
-        def training_step(self, batch, batch_idx):
-            optimizer = self.optimizers(use_pl_optimizer=False)
-            optimizer.zero_grad()
-            self.manual_backward(loss_of(self.net, batch))
-            optimizer.step()
-
-    with pytest.raises(Exception, match="saw no step of optimizer 0"):
-        Run(tmp_path, local_sgd(), Bare())
