@@ -28,7 +28,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_sgd import DigitsClassifier, DigitsDataModule, WeightRescaling
 from lightning_sgd._system.terminal import speak_to_any_terminal
-from lightning_sgd.callbacks.weight_rescaling import step_settings
+from lightning_sgd.callbacks.weight_rescaling import rescaled_optimizer
 from lightning_sgd.callbacks.weight_rescaling.normalized_layers import NormalizedLayer
 from lightning_sgd.callbacks.weight_rescaling.rescaled_optimizer import RescaledOptimizer, Settings
 
@@ -125,9 +125,11 @@ def share_of_training(module: Digits, data: Any, num_epochs: int) -> tuple[float
     callback._begin = timed(callback._begin, once)  # type: ignore[method-assign]
     for hook in HOOKS:
         setattr(callback, hook, timed(getattr(callback, hook)))
-    originals = {name: getattr(step_settings, name) for name in ("divide_groups", "merge_groups")}
+    originals = {
+        name: getattr(rescaled_optimizer, name) for name in ("divide_groups", "merge_groups")
+    }
     for name, function in originals.items():
-        setattr(step_settings, name, timed(function))
+        setattr(rescaled_optimizer, name, timed(function))
     trainer = Trainer(
         max_epochs=num_epochs,
         accelerator="cpu",
@@ -140,7 +142,7 @@ def share_of_training(module: Digits, data: Any, num_epochs: int) -> tuple[float
     begin = time.thread_time()
     trainer.fit(module, data)
     for name, function in originals.items():
-        setattr(step_settings, name, function)
+        setattr(rescaled_optimizer, name, function)
     training = time.thread_time() - begin - once[0]
     return (spent[0] - once[0]) / training, once[0] / training * trainer.global_step
 

@@ -13,7 +13,7 @@ from torch import Tensor
 from lightning_sgd._inputs._errors import deliberate
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import warn_at_user_line, warn_no_effect
-from lightning_sgd._lightning.requeue import is_requeueing
+from lightning_sgd._lightning.signals import is_requeueing
 from lightning_sgd._run._message import detail
 from lightning_sgd._tensors.batches import map_leaves
 from lightning_sgd._tensors.distributed import gather_numbers

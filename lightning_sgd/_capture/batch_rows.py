@@ -3,24 +3,155 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import reduce
+from operator import and_
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import default_collate, default_convert
 from torch.utils.data._utils.pin_memory import pin_memory
 
-from lightning_sgd._capture.collate_follower import CollateFollower
+from lightning_sgd._capture.follower import Candidates, Follower, Origin
 from lightning_sgd._capture.owners import Layouts
-from lightning_sgd._tensors.batches import map_leaves
+from lightning_sgd._capture.row_values import Matches, matches_by_value, resolved, value_leaves
+from lightning_sgd._tensors.batches import children, map_leaves
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd._tensors.samples import packed_lengths, varying_lengths
 
+_PLAIN = frozenset({int, float, complex, bool, str, bytes, type(None)})
+_MAX_DEPTH, _MAX_PARTS = 8, 64
+
 UNKNOWN = -math.inf
 """In place of a score: keep the old one."""
+
+
+class CollateFollower(Follower):
+    """Follow the tensors and objects of items by their identity; what passes through other libraries, by value."""
+
+    def __init__(self, items: list[Any]) -> None:
+        super().__init__()
+        self.num_items, self.merges = len(items), False
+        # A collate may take its items apart.
+        self._items = [_shallow(item) for item in items]
+        # The objects themselves are kept as well, because identities are only unique among living ones.
+        self._parts: dict[int, tuple[Any, Origin]] = {}
+        for position, item in enumerate(items):
+            own = Origin((1 << position,))
+            for each in _parts(item):
+                known = self._parts.get(id(each))
+                origin = own if known is None else Origin((known[1].rows[0] | 1 << position,))
+                self._parts[id(each)] = each, origin
+
+    def origin(self, value: Any) -> Origin | None:
+        """Return where a tensor, or any other part of an item, comes from."""
+        known = self._parts.get(id(value))
+        return self.origins.get(value) or (known and known[1])
+
+    def order_of(self, batch: Any) -> list[int] | None:
+        """Find the position of the item of each row; ``None`` if that cannot be told."""
+        evidence = list(self._evidence(batch))
+        if self.merges:
+            return None
+        lists = [
+            rows if len(rows) <= self.num_items else tuple(dict.fromkeys(rows)) for rows in evidence
+        ]
+        if len({len(rows) for rows in lists}) > 1:
+            # Pieces of several sizes, such as the boxes of each image; of images without a box there is no piece.
+            lists = [tuple(dict.fromkeys(rows)) for rows in lists]
+            longest = max(map(len, lists))
+            lists = [rows for rows in lists if len(rows) == longest]
+        found = [reduce(and_, rows) for rows in zip(*lists, strict=True)] if lists else None
+        if found is not None and 0 in found:
+            self.merges = True
+            return None
+        if found is not None and all(rows & (rows - 1) == 0 for rows in found):
+            return [rows.bit_length() - 1 for rows in found]
+        return self._order_by_value(batch, found)
+
+    def _order_by_value(self, batch: Any, found: Sequence[Candidates] | None) -> list[int] | None:
+        # Items that are None, as of broken files, are what collates leave out.
+        present = [position for position, item in enumerate(self._items) if item is not None]
+        if not present:
+            return None
+        items = [self._items[position] for position in present]
+        values = [dict(value_leaves(item)) or {(): item} for item in items]
+        matches: Matches | None = None
+        if found is not None:
+            rows = [[candidates >> each & 1 for each in present] for candidates in found]
+            matches = np.array(rows, dtype=bool)
+        by_value = matches_by_value(values, batch, None if matches is None else len(matches))
+        if matches is None:
+            matches = by_value
+        elif by_value is not None and (matches & by_value).any(1).all():
+            matches = matches & by_value
+        order = None if matches is None else resolved(matches, values)
+        return None if order is None else [present[each] for each in order]
+
+    def _evidence(self, value: Any, depth: int = 0) -> Iterator[tuple[Candidates, ...]]:
+        """Iterate over the rows of everything in the batch whose rows are known."""
+        if type(value) in _PLAIN or depth > _MAX_DEPTH:
+            return
+        if isinstance(value, Tensor):
+            origin = self.origin(value)
+            if origin is not None and origin.merges:
+                self.merges = True
+            elif origin is not None and origin.dim is not None and all(origin.rows):
+                yield origin.rows
+            return
+        if isinstance(value, (list, tuple)) and value:
+            owners = [self._owner(each) for each in value]
+            if all(owners):
+                yield tuple(owners[:1] if len(set(owners)) == 1 else owners)
+                return
+        for each in children(value).values():
+            yield from self._evidence(each, depth + 1)
+
+    def _owner(self, value: Any, depth: int = 0) -> Candidates:
+        """Return the items to which a part of the batch may belong as a whole; 0 for none."""
+        if type(value) in _PLAIN or depth > _MAX_DEPTH:
+            return 0
+        origin = self.origin(value)
+        if origin is not None:
+            return 0 if origin.dim is not None or origin.merges else origin.rows[0]
+        if isinstance(value, Tensor):
+            return 0
+        owners = [
+            owner for each in children(value).values() if (owner := self._owner(each, depth + 1))
+        ]
+        return reduce(and_, owners) if owners else 0
+
+
+def _shallow(item: Any) -> Any:
+    if isinstance(item, Mapping):
+        return dict(item)
+    return list(item) if type(item) is list else item
+
+
+def _parts(item: Any) -> list[Any]:
+    """Return an item and what is in it, up to a limit, where its identity says where it comes from."""
+    found: list[Any] = []
+    level = [item]
+    for _ in range(_MAX_DEPTH):
+        level = [each for each in level if type(each) not in _PLAIN]
+        found += level
+        if len(found) > _MAX_PARTS:
+            return found[:_MAX_PARTS]
+        containers = [
+            each for each in level if type(each) is not Tensor and not _is_list_of_plain(each)
+        ]
+        if not containers:
+            return found
+        level = [part for each in containers for part in children(each).values()]
+    return found
+
+
+def _is_list_of_plain(value: Any) -> bool:
+    return type(value) is list and (not value or type(value[0]) in _PLAIN)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,6 @@
 """Every released name that has moved or was renamed, as ``old: new``. Paths are relative to ``lightning_sgd``.
 
-Rows are never deleted. When a target moves again, update the rows that point to it.
+Private paths are here for pickles. Rows are never deleted. When a target moves again, update the rows that point to it.
 """
 
 from collections.abc import Mapping
@@ -9,12 +9,20 @@ from typing import TypeVar
 T = TypeVar("T")
 
 MODULES = {
+    "_capture.collate_follower": "_capture.batch_rows",
+    "_capture.plain_blocks": "_capture.loss_listener",
+    "_capture.row_follower": "_capture.transfer",
+    "callbacks._monitoring._kept_batches": "callbacks._monitoring.gradient_collector",
     "callbacks.communication_monitor.stopwatch": "strategies._comm.stopwatch",
     "callbacks.input_span_monitor": "callbacks.input_span_monitor.input_span_monitor",
     "callbacks.priority_sampling.loss_listener": "_capture.loss_listener",
     "callbacks.priority_sampling.transfer": "_capture.transfer",
     "callbacks.rank_monitor": "callbacks.rank_monitor.rank_monitor",
+    "callbacks.tail_averaging.swapped_tensors": "callbacks.tail_averaging.module_weights",
+    "callbacks.weight_rescaling.scale_invariance": "callbacks.weight_rescaling.find_layers",
+    "callbacks.weight_rescaling.step_settings": "callbacks.weight_rescaling.rescaled_optimizer",
     "cli.plan_model": "_planning.plans",
+    "estimators._training": "estimators._base",
     "functional.attacks": "functional.robust.attacks",
     "functional.batch_selection": "functional.sampling.batch_selection",
     "functional.biased_sgd": "functional.step_size.biased_sgd",
@@ -79,16 +87,18 @@ MODULES = {
     "functional.traffic": "functional.distributed.traffic",
     "functional.vertex_cover": "functional.robust.subsets",
     "functional.weight_matrices": "functional.spectra.weight_matrices",
+    "models.grownet.growth": "models.grownet.phases",
+    "models.grownet.settings": "models.grownet.grownet",
     "sampling.batch_rows": "_capture.batch_rows",
-    "sampling.collate_follower": "_capture.collate_follower",
+    "sampling.collate_follower": "_capture.batch_rows",
     "sampling.index_tracer": "_capture.index_tracer",
     "sampling.loss_graph": "_capture.loss_graph",
     "sampling.loss_recorder": "_capture.loss_recorder",
     "sampling.output_gradients": "_capture.output_gradients",
-    "sampling.row_follower": "_capture.row_follower",
+    "sampling.row_follower": "_capture.transfer",
     "sampling.row_values": "_capture.row_values",
     "strategies._base": "strategies._core",
-    "strategies._base._user_clipping": "strategies._averaging.user_clipping",
+    "strategies._base._user_clipping": "strategies._averaging.drift_correction",
     "strategies._base.checkpoints": "strategies._checkpoints",
     "strategies._base.checkpoints.export": "strategies._checkpoints.export",
     "strategies._base.checkpoints.rank_checkpoints": "strategies._core.rank_checkpoints",
@@ -106,6 +116,7 @@ MODULES = {
 """The old module gets every public name of the new one that it lacks."""
 
 NAMES = {
+    "_system.loader_workers:WorkerShield": "strategies._stopping.grace_period:GracePeriod",
     "callbacks.priority_sampling.borrowed:avoid_reentrant_checkpoints": (
         "_capture.loss_listener:avoid_reentrant_checkpoints"
     ),

@@ -1,8 +1,9 @@
-"""Lightning's handling of SIGTERM."""
+"""Lightning's handling of SIGTERM, and of SLURM's requeue signal."""
 
 from __future__ import annotations
 
 import signal
+import traceback
 from collections.abc import Callable
 from typing import Any
 
@@ -50,3 +51,9 @@ def requeue_signal(trainer: Trainer) -> int | None:
     if not is_instance(environment, SLURMEnvironment) or not environment.auto_requeue:
         return None
     return environment.requeue_signal
+
+
+def is_requeueing(trainer: Trainer) -> bool:
+    """Return whether the handler is on the call stack. It interrupts each rank at another point of training."""
+    handler = require(require(trainer, "_signal_connector"), "_slurm_sigusr_handler_fn")
+    return any(frame.f_code is handler.__code__ for frame, _ in traceback.walk_stack(None))

@@ -35,13 +35,13 @@ from lightning_sgd.functional.distributed.outer_optimizer import (
 from lightning_sgd.functional.distributed.quantization import Compression
 from lightning_sgd.functional.distributed.traffic import PeakBytes
 from lightning_sgd.strategies._averaging.compensation import ScaledStep
+from lightning_sgd.strategies._averaging.drift_correction import UserClipping
 from lightning_sgd.strategies._averaging.mean_model import (
     BufferPolicy,
     MeanModel,
     OptimizerStatePolicy,
 )
 from lightning_sgd.strategies._averaging.rounds import Rounds, RoundSettings, refuse_on_shards
-from lightning_sgd.strategies._averaging.user_clipping import UserClipping
 from lightning_sgd.strategies._checkpoints import contents
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import short_hash

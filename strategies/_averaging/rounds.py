@@ -28,6 +28,7 @@ from lightning_sgd.functional.distributed.quantization import (
     ErrorFeedback,
     rotate,
 )
+from lightning_sgd.strategies._averaging.compensation import ShorteningMeter, StartSums
 from lightning_sgd.strategies._averaging.drift_correction import DriftCorrection
 from lightning_sgd.strategies._averaging.round_means import (
     Mean,
@@ -38,7 +39,6 @@ from lightning_sgd.strategies._averaging.round_means import (
     forget_feedback,
     places_of,
 )
-from lightning_sgd.strategies._averaging.shortening_meter import ShorteningMeter, StartSums
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.replica_groups import Counterparts
 from lightning_sgd.strategies._guards.few_bits_check import FewBitsCheck

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from contextlib import ExitStack
-from enum import Enum, auto
+from enum import IntEnum, auto
 from itertools import count
 from typing import Any
 
@@ -21,7 +21,7 @@ from lightning_sgd.strategies._guards.requirements import refuse_second_gradient
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 
 
-class Phase(Enum):
+class Phase(IntEnum):
     """Where code can join. From ``BEGIN`` to ``END``, it gets the parameters of the optimizer that steps."""
 
     BATCH_START = auto()

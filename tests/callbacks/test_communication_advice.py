@@ -24,7 +24,7 @@ from torch.utils.data import DataLoader
 
 import lightning_sgd
 from lightning_sgd._tensors._rendezvous import ACTIVE
-from lightning_sgd.callbacks.communication_monitor.links import measure_links
+from lightning_sgd.callbacks.communication_monitor.advice import measure_links
 from lightning_sgd.cli import main
 
 pytestmark = [pytest.mark.ranks, pytest.mark.drill]

@@ -155,7 +155,7 @@ def follow(message, settings):
 
 @each_monitor
 @pytest.mark.parametrize("name", SITUATIONS)
-@mock.patch("lightning_sgd.callbacks._monitoring._kept_batches.MAX_BYTES", 40_000)
+@mock.patch("lightning_sgd.callbacks._monitoring.gradient_collector.MAX_BYTES", 40_000)
 @pytest.mark.usefixtures("verbose")
 def test_following_the_remedies_leads_to_a_measurement(kind, name, caplog):
     module, loader, settings = SITUATIONS[name]

@@ -8,7 +8,7 @@ from torch.nn import functional
 from torch.nn.utils.rnn import pad_sequence
 
 from lightning_sgd._capture.batch_rows import BatchRows, FollowedCollate
-from lightning_sgd._capture.row_follower import RowFollower
+from lightning_sgd._capture.transfer import RowFollower
 
 ORDER = torch.tensor([3, 0, 4, 1, 5, 2])
 DRAWS = {"distinct": [0, 1, 2, 3, 4, 5], "repeated": [2, 2, 5, 0, 2, 1]}
