@@ -9,6 +9,7 @@ from typing import Any
 from lightning.pytorch import Trainer
 from lightning.pytorch.utilities import rank_zero_info
 from torch import Tensor
+from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
 from lightning_sgd._lightning.patches import Patches
@@ -40,6 +41,7 @@ class Step:
     """Runs the phases around each update.
 
     Not in hooks of the optimizer: a GradScaler may skip it on one rank only, and all must communicate equally often.
+    The phases stay eager inside a compiled ``training_step`` or optimizer.
 
     Attributes:
         scope: Contexts that last until Lightning's next part has returned: the closure, the hooks, or the update.
@@ -76,6 +78,7 @@ class Step:
         """Call a function in a phase until it returns ``True``. It replaces an earlier one of the same name."""
         self._joined[phase][function.__qualname__, only] = function
 
+    @_disable_dynamo
     def call(self, phase: Phase, *replica: OptimizerParameters) -> None:
         """Call those who take part in a phase, in the order in which they have joined."""
         for key, function in list(self._joined[phase].items()):
@@ -115,6 +118,7 @@ class Step:
         self.call(Phase.END, replica)
         return output
 
+    @_disable_dynamo
     def gradients_ready(self, replica: OptimizerParameters, *, may_be_empty: bool = True) -> bool:
         """Let the method process the gradients, and tell whether the step counts."""
         method, loads, self._is_judged = self.method, self.method.reloads, False
@@ -139,6 +143,7 @@ class Step:
         self.before_update(replica := replica_of(optimizer, self.method.replicas))
         self.call(Phase.UPDATE, replica)
 
+    @_disable_dynamo
     def before_update(self, replica: OptimizerParameters) -> None:
         """Act on the weights from which the optimizer steps, which no hook changes any more."""
         self.call(Phase.BEFORE_UPDATE, replica)
@@ -146,6 +151,7 @@ class Step:
             self._restart(self.method.reloads.before_update(replica, is_quiet=False))
         self.is_updating = self._is_judged = True
 
+    @_disable_dynamo
     def after_update(self, replica: OptimizerParameters, *, counts: bool = True) -> None:
         """Count the step, and let the method communicate."""
         method, loads = self.method, self.method.reloads

@@ -30,9 +30,10 @@ GRACE_SECONDS = 30
 class GracePeriod:
     """Keeps the loader workers alive, and warns if a run that relies on a last checkpoint may not get one."""
 
+    _contexts: tuple[tuple[ref[Any], Any], ...] = ()  # a reloaded loader must be freed
+
     def __init__(self) -> None:
         self._patches, self._has_warned_of_workers = Patches(), False
-        self._contexts: list[tuple[ref[Any], Any]] = []  # a reloaded loader must be freed
 
     def shield_workers(self, trainer: Trainer, iterable: object) -> None:
         """Let the workers of a loader, or of those that it wraps, outlive the signals to which the ranks react."""
@@ -43,7 +44,7 @@ class GracePeriod:
             if (context or multiprocessing).get_start_method() not in loader_workers.START_METHODS:
                 is_shielded = False
             elif context is not None:
-                self._contexts.append((ref(loader), context))
+                self._contexts = (ref(loader), context), *self._contexts
                 loader.multiprocessing_context = loader_workers.shielded_context(context)
             # A context would make torch reject a copy of the loader's settings without workers.
             elif torch.multiprocessing.Process is multiprocessing.Process:
@@ -85,8 +86,8 @@ class GracePeriod:
     def remove(self) -> None:
         """Restore the trainer and the loaders."""
         self._patches.remove()
-        while self._contexts:
-            reference, context = self._contexts.pop()
+        contexts, self._contexts = self._contexts, ()
+        for reference, context in contexts:
             if (loader := reference()) is not None:
                 loader.multiprocessing_context = context if loader.num_workers else None
 

@@ -476,6 +476,17 @@ def test_hooks_and_clipping_run_only_within_after_closure(algorithm, patches):
     assert events == ["enter", "on_before_optimizer_step", (trainer.optimizers[0], 0.5), "exit"]
 
 
+def test_a_step_is_completed_after_an_overridden_optimizer_step(patches):
+    events, model, trainer = [], BoringModel(), make_trainer(limit_train_batches=1)
+    progress = trainer.fit_loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step
+    record(patches, model, "optimizer_step", events)
+    patches.wrap(
+        progress, "increment_completed", lambda f: events.append(trainer.global_step) or f()
+    )
+    trainer.fit(model)
+    assert (events, trainer.global_step) == (["optimizer_step", 0], 1)
+
+
 def test_the_cluster_environment_is_known_for_any_strategy():
     environment = LightningEnvironment()
     assert plugins.cluster_environment(make_trainer(plugins=[environment])) is environment

@@ -1,6 +1,7 @@
 """Every optimizer step is seen, however the module takes it. All runs on two ranks share one launch."""
 
 import copy
+import pickle
 import re
 import warnings
 from functools import partial
@@ -34,6 +35,7 @@ from lightning_sgd.strategies._stopping import preemption
 NUM_STEPS = 14
 GUIDE = (Path(__file__).parents[2] / "CONTRIBUTING.md").read_text(encoding="utf-8")
 EXAMPLE = re.search(r"### Writing a strategy.*?```python\n(.*?)```", GUIDE, re.DOTALL)[1]
+PICKLED = Path(__file__).parents[1] / "checkpoints/58f51b58/pickled_strategy/local_sgd.pkl"
 adam = partial(torch.optim.Adam, lr=0.05)
 local = partial(LocalSGDStrategy, period=3)
 AVERAGING = {
@@ -260,6 +262,15 @@ class Accumulating(Wrapped):
             super().training_step(batch)
 
 
+class Eager(LocalSGDStrategy):
+    def before_step(self, replica):
+        assert not torch.compiler.is_compiling()
+
+    def after_step(self, replica):
+        assert not torch.compiler.is_compiling()
+        super().after_step(replica)
+
+
 def overriding(make):
     class Subclass(make.func):
         def average(self, replica, *, measure=False):
@@ -302,6 +313,8 @@ def everything(folder, rank):
             for module in Wrapped, Direct, Two, TwoDirect:
                 found[name, module.__name__] = run(module(), make)
             found[name, "subclass"] = run(Wrapped(), overriding(make))
+        found["compiled"] = run(torch.compile(Wrapped(), backend="eager"), partial(Eager, period=3))
+        found["pickled"] = run(Wrapped(), lambda: pickle.loads(PICKLED.read_bytes()))
         found["plain", "subclass"] = run(Wrapped(), overriding(local))
         found["resumed"] = resumed(Direct, AVERAGING["int2"])
         found["example"] = resumed(Wrapped, example["GrowingPeriodStrategy"])
@@ -349,6 +362,12 @@ class TestOnTwoRanks:
         assert_same(ranks[0], (name, "Direct"), (name, "Wrapped"))
         if name != "gossip":  # which would mix the shared bias between the two steps
             assert_same(ranks[0], (name, "TwoDirect"), (name, "Two"))
+
+    def test_the_phases_stay_eager_in_a_compiled_training_step(self, ranks):
+        torch.testing.assert_close(ranks[0]["compiled"]["weights"], by_hand())
+
+    def test_a_strategy_that_a_release_has_pickled_trains(self, ranks):
+        assert_same(ranks[0], "pickled", ("int2", "Wrapped"))
 
     def test_direct_steps_resume_exactly(self, ranks):
         assert_same(ranks[0], "resumed", ("int2", "Wrapped"))

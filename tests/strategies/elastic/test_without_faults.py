@@ -54,6 +54,12 @@ def test_matches_a_plain_loop_and_validates_the_last_round(job, capsys):
     assert "lower bound" in found["warnings"][0]
 
 
+class DirectNet(AdamNet):
+    def optimizer_step(self, epoch, batch_idx, optimizer, closure):
+        closure()
+        optimizer.optimizer.step()
+
+
 @pytest.mark.parametrize(
     ("num_replicas", "size", "settings"),
     [
@@ -70,7 +76,8 @@ def test_weights_are_bitwise_those_of_local_sgd(job, num_replicas, size, setting
     settings = {"period": 4} | settings
     job.settings |= settings | {"num_replicas": num_replicas}
     job.lighthouse()
-    replicas = [job.replica(index, model=model, devices=size) for index in range(num_replicas)]
+    own = partial(DirectNet, batch_norm=True) if settings.get("compression") == "int1" else model
+    replicas = [job.replica(index, model=own, devices=size) for index in range(num_replicas)]
     results = [each.result() for each in replicas]
     strategy = LocalSGDStrategy(**settings, ranks_per_replica=size, start_method="fork")
     fixed = job.start(lambda: train(strategy, job.folder, model=model, devices=num_replicas * size))
