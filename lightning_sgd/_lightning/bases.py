@@ -17,7 +17,7 @@ from lightning.fabric.strategies import STRATEGY_REGISTRY
 from lightning.fabric.strategies.strategy import Strategy as FabricStrategy
 from lightning.pytorch import Callback, Trainer
 from lightning.pytorch.accelerators import Accelerator
-from lightning.pytorch.strategies import DDPStrategy, StrategyRegistry
+from lightning.pytorch.strategies import DDPStrategy, Strategy, StrategyRegistry
 from packaging.version import Version
 
 from lightning_sgd._inputs._errors import deliberate
@@ -112,21 +112,20 @@ class _FromTrainersPackage:
     def __set_name__(self, owner: type, name: str) -> None:
         self.name = name
 
-    def __get__(self, strategy: TrainerDDPStrategy | None, owner: type) -> Any:
-        member = getattr(DDPStrategy if strategy is None else strategy._base_class, self.name)
+    def __get__(self, strategy: Strategy | None, owner: type) -> Any:
+        member = getattr(getattr(strategy, "_base_class", DDPStrategy), self.name)
         return member if strategy is None else member.__get__(strategy, owner)
 
 
 class _PropertyFromTrainersPackage(_FromTrainersPackage):
-    def __set__(self, strategy: TrainerDDPStrategy, value: object) -> None:
-        getattr(strategy._base_class, self.name).__set__(strategy, value)
+    def __set__(self, strategy: Strategy, value: object) -> None:
+        getattr(getattr(strategy, "_base_class", DDPStrategy), self.name).__set__(strategy, value)
 
 
 @in_both_packages
 class TrainerDDPStrategy(DDPStrategy):
     """``DDPStrategy`` for the Trainer of either package, which the accelerator identifies."""
 
-    _base_class = DDPStrategy
     _precision = None  # Fabric reads it before it sets the accelerator
 
     def __init_subclass__(cls, **kwargs: Any) -> None:

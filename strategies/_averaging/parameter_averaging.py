@@ -260,7 +260,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         """Average the parameters that several optimizers hold, after all steps of the batch."""
         self._rounds.is_in_batch = False
         if self._rounds.is_joint_due:
-            self._step.run_late_round(self._rounds.synchronize_joint)
+            self._phases.run_late_round(self._rounds.synchronize_joint)
             self._peak_bytes.end_step(self.traffic)
 
     def before_step(self, replica: OptimizerParameters) -> None:
@@ -272,7 +272,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         if self._layout.inside is not None and not self._layout.is_sharded:
             average_inside(self._layout.inside, replica)
         if replica.num_steps < self.warmup_steps and self._peers is not None:
-            average_gradients(self._peers, replica, self._step)
+            average_gradients(self._peers, replica, self._phases)
         elif self._clipping is not None:
             self._rounds.corrections[replica.index].apply(self._trainer, self._clipping.limit)
 
@@ -329,7 +329,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             refuse_on_shards(self.make_outer)
         self._rounds, self._peak_bytes = self._make_rounds(), PeakBytes()
         self._scaled_steps: dict[OptimizerParameters, ScaledStep] = {}
-        step, self._clipping = self._step, None
+        step, self._clipping = self._phases, None
         if self._rounds.corrections:
             self._clipping = UserClipping(step, self._trainer, self.warmup_steps)
         step.join(Phase.BEFORE_UPDATE, self._follow_origins)
@@ -343,7 +343,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
 
     def take_over(self, replica: OptimizerParameters) -> None:
         """Watch the first steps of an optimizer for master weights, and for updates that it sends to other ranks."""
-        name, step = type(self).__name__, self._step
+        name, step = type(self).__name__, self._phases
         self._scaled_steps[replica] = ScaledStep(replica.optimizer)
         if self._overwrites_weights and self.is_global_zero:
             copies = MasterWeightCheck(name, combines_state=self._combines_state)
@@ -420,7 +420,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
 
     def _begin_origins(self, replica: OptimizerParameters, new: list[Tensor]) -> None:
         """Give all ranks the same origin, also of parameters that each has initialized or perturbed by itself."""
-        is_equal = not (self._has_changed or self._step.has_hooks)
+        is_equal = not (self._has_changed or self._phases.has_hooks)
         is_equal = not new or (is_equal and {*self._module.parameters()}.issuperset(new))
         if not is_equal and self.exchange is not None and self._peers is not None:
             mine = short_hash(str(self.exchange.checksums(new)).encode())
@@ -447,7 +447,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
 
     def _compensate(self, replica: OptimizerParameters) -> None:
         scaled = self._scaled_steps[replica]
-        self._step.scope.callback(scaled.scale(self._lr_factor(replica), scaled.kinds()))
+        self._phases.scope.callback(scaled.scale(self._lr_factor(replica), scaled.kinds()))
 
     def _describe_compensation(self) -> str:
         if not self._is_compensating:

@@ -61,11 +61,13 @@ class Step:
         self.scope.close()
         self.run_scope.close()
         self._joined: dict[Phase, dict[Any, Callable[..., object]]] = {x: {} for x in Phase}
+        self._trainer: Trainer | None = None
         self.local_gradients: LocalGradientCheck | None = None
         self.has_hooks = self.is_updating = self._is_judged = self._has_restarted = False
 
     def attach(self, trainer: Trainer) -> None:
         """Begin a run, or continue it with other optimizers."""
+        self._trainer = trainer
         self.run_scope.close()
         self.run_scope.enter_context(self.patches)
         self.patches.wrap(trainer.precision_plugin, AFTER_CLOSURE_HOOK, self._run_hooks)
@@ -184,10 +186,10 @@ class Step:
     def _restart(self, loaded: list[Tensor]) -> None:
         if not loaded:
             return
-        if not self._has_restarted:
+        if self._trainer is not None and not self._has_restarted:
             rank_zero_info(
-                f"{type(self.method).__name__}: restarting from loaded weights after {self.method.num_replica_steps} "
-                f"steps, for {len(loaded)} of the parameters. Later restarts are not announced."
+                f"{type(self.method).__name__}: restarting at step {self._trainer.global_step} from loaded weights, "
+                f"for {len(loaded)} of the parameters. Later restarts are not announced."
             )
         self._has_restarted = True
         self.method.restart(loaded)

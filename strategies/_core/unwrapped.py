@@ -107,10 +107,10 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
         self._evaluation, self._grace_period = Evaluation(self, self._layout), GracePeriod()
 
     @cached_property
-    def _step(self) -> Step:
+    def _phases(self) -> Step:
         return Step(self)
 
-    # Set-up.
+    # What only this class asks of a subclass.
 
     def _set_checkpoint_format(self, is_distributed: bool) -> None:
         expect_switch(is_distributed, "save_distributed_checkpoint")
@@ -143,10 +143,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
         """Whether gradients are taken out of the module after each backward pass."""
         return False
 
-    def close(self) -> None:
-        """Restore this rank's own model, and communicate no more."""
-        if self.common_model is not None:
-            self.common_model.close()
+    # Set-up.
 
     def begin(self) -> None:
         """Reset everything for a new run."""
@@ -249,17 +246,17 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
     def _check_optimizers(self) -> None:
         requirements.refuse_unsupported(self, self.against_sync_batchnorm, self._takes_shards)
         self._layout.reshard(self._module)
-        self._step.join(Phase.AFTER_BACKWARD, self._refuse_unattached)
+        self._phases.join(Phase.AFTER_BACKWARD, self._refuse_unattached)
         clears = {getattr(type(each), "zero_grad", None) for each in self.optimizers}
         if clears != {Optimizer.zero_grad} or user_hooks(self._trainer, ["optimizer_zero_grad"]):
-            self._step.expect_stale_gradients()
+            self._phases.expect_stale_gradients()
 
     def _refuse_unattached(self) -> bool:
         requirements.refuse_unattached(self)
         return True
 
     def _begin_with_optimizers(self) -> None:
-        self._step.attach(self._trainer)
+        self._phases.attach(self._trainer)
         self._direct_steps = None
         self._overrides_step = bool(user_hooks(self._trainer, ["optimizer_step"]))
         self._check_optimizers()
@@ -273,13 +270,13 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
         if roll_call is not None:
             roll_call.store.add("hooks", count)
         agreement.verify_trainable(self.exchange, self._module, trainable)
-        self._step.has_hooks = bool(roll_call.store.add("hooks", 0) if roll_call else count)
+        self._phases.has_hooks = bool(roll_call.store.add("hooks", 0) if roll_call else count)
         if self.reloads is not None:
             self.reloads.release()
         self.reloads = self.common_model.reloads = self.make_reload_watch()
         if self.reloads is not None:
-            self._step.join(Phase.BATCH_START, self.reloads.begin_batch)
-            self._step.join(Phase.AFTER_BACKWARD, self.reloads.after_backward)
+            self._phases.join(Phase.BATCH_START, self.reloads.begin_batch)
+            self._phases.join(Phase.AFTER_BACKWARD, self.reloads.after_backward)
 
     def _setup_evaluation(self, trainer: Trainer) -> None:
         if not has_shards(self._module):
@@ -309,7 +306,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
         """Run the startup checks once, and write the start message."""
         preflight(self._trainer, self)
         self._repeat_initial_weights()
-        step = self._step
+        step = self._phases
         step.join(Phase.GRADIENTS_READY, self._repeat_initial_weights)
         if self.shared_stop is not None:  # of a finder's trial that has failed
             self.shared_stop.remove()
@@ -342,7 +339,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
         output = super().training_step(*args, **kwargs)
         if self._direct_steps is not None and not self._module.automatic_optimization:
             self._direct_steps.count()
-        self._step.call(Phase.AFTER_TRAINING_STEP)
+        self._phases.call(Phase.AFTER_TRAINING_STEP)
         if output is not None or self.is_alone or not self._module.automatic_optimization:
             return output
         return self.make_missing_loss()
@@ -365,8 +362,8 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
         self._follow_optimizers()
         self.mark_diverged()
         if self._overrides_step or not self._module.automatic_optimization:
-            self._direct_steps = self._direct_steps or DirectSteps(self._step, self._trainer)
-        self._step.call(Phase.BATCH_START)
+            self._direct_steps = self._direct_steps or DirectSteps(self._phases, self._trainer)
+        self._phases.call(Phase.BATCH_START)
 
     def _follow_optimizers(self) -> None:
         """Let optimizers that user code has put in the place of others take over."""
@@ -397,15 +394,15 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
         self, closure_loss: Tensor, optimizer: Optimizer | None, *args: Any, **kwargs: Any
     ) -> Tensor:
         """Run the backward pass, and notice if the module's ``backward`` accesses the local gradients."""
-        check = self._step.local_gradients
+        check = self._phases.local_gradients
         with nullcontext() if check is None else check.during_backward():
             return super().backward(closure_loss, optimizer, *args, **kwargs)
 
     def post_backward(self, closure_loss: Tensor) -> None:
         """Note the gradients, to detect edits before they are combined."""
         super().post_backward(closure_loss)
-        self._step.call(Phase.AFTER_BACKWARD)
-        if (check := self._step.local_gradients) is not None:
+        self._phases.call(Phase.AFTER_BACKWARD)
+        if (check := self._phases.local_gradients) is not None:
             check.after_backward(x for each in self.replicas for x in each.tensors)
 
     def optimizer_step(
@@ -418,7 +415,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
         """Take one step of this rank, with the hooks before and after it."""
         self._follow_optimizers()
         update = partial(super().optimizer_step, optimizer, model=model, **kwargs)
-        return self._step.run(requirements.replica_of(optimizer, self.replicas), closure, update)
+        return self._phases.run(requirements.replica_of(optimizer, self.replicas), closure, update)
 
     def mark_loaded(self, params: Tensor | Iterable[Tensor] | None = None) -> None:
         """Continue from exactly the weights that you have written, without the strategy's state for the earlier ones.
@@ -466,7 +463,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
 
     def _tear_down(self) -> None:
         self.step_clock = self._direct_steps = None
-        self._step.detach()
+        self._phases.detach()
         self._evaluation.detach()
         self._grace_period.remove()
         if isinstance(self.launcher, ProgressLauncher):
@@ -508,7 +505,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
         """Write the common model, and what each rank needs to resume."""
         if preemption.has_lost_ranks(self.launcher, filepath):
             return
-        if not self._evaluation.withholds(filepath, is_updating=self._step.is_updating):
+        if not self._evaluation.withholds(filepath, is_updating=self._phases.is_updating):
             self._checkpoints.save(self._rank, checkpoint, filepath, storage_options)
 
     def load_checkpoint(
@@ -522,7 +519,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
         states = list(map(sharded_for, self.optimizers, checkpoint["optimizer_states"]))
         super().load_optimizer_state_dict({**checkpoint, "optimizer_states": states})
         self._checkpoints.restore(self._trainer, checkpoint)
-        self._step.join(Phase.BATCH_START, self._checkpoints.restore_random_states)
+        self._phases.join(Phase.BATCH_START, self._checkpoints.restore_random_states)
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """Return the state dictionary of the common model; all ranks must call this together."""
@@ -561,6 +558,11 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
         if self.has_failed_rank or not dist.is_initialized():
             return obj
         return broadcast_value(obj, src, self.root_device)
+
+    def close(self) -> None:
+        """Restore this rank's own model, and communicate no more."""
+        if self.common_model is not None:
+            self.common_model.close()
 
     def on_exception(self, exception: BaseException) -> None:
         """Restore this rank's weights, abort the process groups, and report which rank failed."""

@@ -215,12 +215,12 @@ class HogwildStrategy(EqualReplicasStrategy):
         if self.exchange is not None:
             if replica.listed:  # foreign parameters cannot be shared, whether or not they are used
                 refuse_unattached(self, has_gradients=False)
-            updates = SharedUpdateCheck(name, self.exchange, self._step.scope)
-            self._step.join(Phase.UPDATE, updates.watch, replica)
-            self._step.join(Phase.END, updates.compare, replica)  # after the turns of a lockstep
+            updates = SharedUpdateCheck(name, self.exchange, self._phases.scope)
+            self._phases.join(Phase.UPDATE, updates.watch, replica)
+            self._phases.join(Phase.END, updates.compare, replica)  # after the turns of a lockstep
             if self.is_global_zero:
                 copies = MasterWeightCheck(name, combines_state=is_shared)
-                self._step.join(Phase.AFTER_UPDATE, copies.compare, replica)
+                self._phases.join(Phase.AFTER_UPDATE, copies.compare, replica)
                 if not {*self._module.parameters()}.issuperset(replica.tensors):
                     warn_outside_intended_use(
                         f"{name} shares only the module's parameters, so each rank trains the optimizer's other "

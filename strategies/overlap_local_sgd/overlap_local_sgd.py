@@ -260,7 +260,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         if self.exchange is None or self._peers is None:
             return super()._make_rounds()
         if self.lr_compensation:
-            self._step.join(Phase.UPDATE, self._compensate_pullback)
+            self._phases.join(Phase.UPDATE, self._compensate_pullback)
         anchored = partial(
             AnchorRound,
             holders=self._peers if self._layout.is_sharded else self.exchange,
@@ -275,7 +275,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         """After the warm-up, enlarge the step by as much as the pullback takes away."""
         if replica.num_steps >= self.warmup_steps:
             factor = 1 / effective_step(self.pullback, self.anchor_momentum)
-            self._step.scope.callback(self._scaled_steps[replica].scale(factor))
+            self._phases.scope.callback(self._scaled_steps[replica].scale(factor))
 
     def after_step(self, replica: OptimizerParameters) -> None:
         """At a boundary, pull the model back and start the next average."""

@@ -171,7 +171,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
             for index, optimizer in enumerate(self.optimizers)
         ]
         if exchange is not None:
-            step, plugin = self._step, self.precision_plugin
+            step, plugin = self._phases, self.precision_plugin
             step.patches.replace(plugin, "clip_grad_by_norm", self._clip_by_norm)
             step.patches.replace(plugin, "clip_grad_by_value", self._clip_by_value)
             step.join(Phase.BEFORE_HOOKS, self._watch_hooks)
@@ -234,7 +234,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
 
     def _watch_hooks(self, _: object) -> None:
         if self._reads is not None:  # in every step: a hook may read gradients only now and then
-            self._step.scope.enter_context(self._reads.watch())
+            self._phases.scope.enter_context(self._reads.watch())
 
     def _cut_gradients(self, replica: SlicedReplica) -> None:
         replica.cut_gradients(has_scaler=self.has_scaler)

@@ -27,7 +27,7 @@ from lightning_sgd import (
     StochasticSignStrategy,
 )
 from lightning_sgd.strategies._comm.roll_call import RollCall
-from lightning_sgd.strategies._core import unwrapped
+from lightning_sgd.strategies._core import step as step_module
 from lightning_sgd.strategies._guards.reload_history import Sampler
 
 pytestmark = pytest.mark.ranks
@@ -145,7 +145,7 @@ def check_new_weights_need_evidence(train, module, **settings):
         edits = [at_step(step, partial(load, marks=marks))]
         with (
             warnings.catch_warnings(record=True) as caught,
-            spy(unwrapped, "rank_zero_info") as info,
+            spy(step_module, "rank_zero_info") as info,
         ):
             warnings.simplefilter("always")
             run = train(partial(DILOCO, **settings), module(), callbacks=edits, max_epochs=3)

@@ -301,7 +301,7 @@ def everything(folder, rank):
         return run(module(), make, file)
 
     def note(running, *_):
-        joined = running.strategy._step._joined.values()
+        joined = running.strategy._phases._joined.values()
         found["joined"].append([name for each in joined for name, _ in each])
 
     exec(EXAMPLE, example := {})
