@@ -41,7 +41,7 @@ class PastTheStrategy(Module):
 
     def training_step(self, batch, index):
         self.layer(batch[0]).sum().backward()
-        self.optimizers().optimizer.step()
+        self.optimizers().state[self.layer.weight]["momentum_buffer"] = self.layer.weight.grad
 
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), lr=0.1, momentum=0.9)
