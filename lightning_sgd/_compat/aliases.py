@@ -22,7 +22,6 @@ MODULES = {
     "callbacks.weight_rescaling.scale_invariance": "callbacks.weight_rescaling.find_layers",
     "callbacks.weight_rescaling.step_settings": "callbacks.weight_rescaling.rescaled_optimizer",
     "cli.plan_model": "_planning.plans",
-    "estimators._training": "estimators._base",
     "functional.attacks": "functional.robust.attacks",
     "functional.batch_selection": "functional.sampling.batch_selection",
     "functional.biased_sgd": "functional.step_size.biased_sgd",
