@@ -11,6 +11,7 @@ from functools import cached_property
 from typing import Any, ClassVar
 
 from torch import Tensor
+from torch.optim import Optimizer
 
 from lightning_sgd.functional.distributed.traffic import Traffic
 from lightning_sgd.strategies._comm.collectives import Collectives
@@ -51,6 +52,9 @@ class Method(ABC):
 
     def before_step(self, replica: OptimizerParameters) -> None:
         """Process complete gradients before they are unscaled, clipped and used; counts do not include this step."""
+
+    def before_update(self, optimizer: Optimizer) -> None:
+        """Act after all hooks of a step, right before the optimizer updates the weights."""
 
     @abstractmethod
     def after_step(self, replica: OptimizerParameters) -> None:

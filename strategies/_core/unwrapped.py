@@ -263,6 +263,8 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
         self.begin()
         for replica in self.replicas:
             self.take_over(replica)
+        if type(self).before_update is not Family.before_update:
+            self._phases.join(Phase.UPDATE, lambda replica: self.before_update(replica.optimizer))
         trainable = [tensor for replica in self.replicas for tensor in replica.tensors]
         assert self.common_model is not None
         # Collectives depend on the hooks, and callbacks may differ by rank. The verification is the barrier.

@@ -266,7 +266,12 @@ class Eager(LocalSGDStrategy):
     def before_step(self, replica):
         assert not torch.compiler.is_compiling()
 
+    def before_update(self, optimizer):
+        super().before_update(optimizer)
+        self.updated = optimizer
+
     def after_step(self, replica):
+        assert vars(self).pop("updated") is replica.optimizer
         assert not torch.compiler.is_compiling()
         super().after_step(replica)
 
