@@ -7,8 +7,10 @@ import contextlib
 import functools
 import inspect
 import math
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import is_dataclass
+from datetime import timedelta
 from types import NoneType, UnionType
 from typing import Any, Literal, TypeVar, Union, cast, get_args, get_origin, get_type_hints
 
@@ -22,6 +24,9 @@ from lightning_sgd._inputs.validation import Words, expect, expect_switch
 _Checked = TypeVar("_Checked", bound=Callable[..., Any])
 
 _CONTAINERS = frozenset({list, tuple, dict, Sequence, Mapping})
+_DURATION = re.compile(
+    r"(?:(?P<days>\d+) days?, )?(?P<hours>\d+):(?P<minutes>\d+):(?P<seconds>\d+\.?\d*)"
+)
 _NAMES_IN_GROUPS = frozenset({"params", "param_names", "name", "blocks"})
 """Keys of a parameter group whose strings are names, even if they look like numbers."""
 
@@ -100,12 +105,20 @@ def check_arguments(target: _Checked) -> _Checked:
         args = (*map(read, names, args), *args[len(names) :])
         kwargs = {name: read(name, value) for name, value in kwargs.items()}
         if is_class:
+            for name in kwargs:
+                if name not in parameters and (remedy := foreign_remedy(target, name)):
+                    raise TypeError(f"{target.__name__} has no argument `{name}`. {remedy}")
             return function(*args, **kwargs)
         return _call_with_finite_numbers(function, list(parameters), args, kwargs)
 
     if is_class:
         cast("Any", target).__init__ = check_and_call
     return target if is_class else cast("_Checked", check_and_call)
+
+
+def foreign_remedy(cls: object, name: object) -> str:
+    """Say what to do with an argument of the class that ``cls`` replaces; empty for any other."""
+    return str(getattr(cls, "_foreign_arguments", {}).get(name, ""))
 
 
 def _call_with_finite_numbers(
@@ -158,6 +171,8 @@ class _Argument:
         """Return the value as plain data, rejecting invalid numbers and booleans."""
         if self.types == [bool] and isinstance(given, str):
             expect_switch(given, self.name)
+        if timedelta in self.types and (match := _DURATION.fullmatch(str(given))):
+            return timedelta(**{unit: float(x) for unit, x in match.groupdict("0").items()})
         if not (self.is_container or isinstance(given, (str, int, float, np.generic, NoneType))):
             return given
         value = plain_data(given, parse_numbers=self.is_numeric)

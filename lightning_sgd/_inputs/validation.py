@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 import math
+import re
 import sys
 import warnings
 from collections.abc import Iterable
@@ -110,7 +111,10 @@ def expect_one_of(
         return
     texts = [word for word in words if isinstance(word, str)]
     # The cut-off finds abbreviations such as bf16, and leaves out words that share only some letters.
-    remedy = suggestion(str(value).lower(), texts, 0.5) or remedy
+    cutoff, numbers = 0.5, re.findall(r"\d+", str(value))
+    if numbers and re.search(r"\d", "".join(texts)):  # another number is no misspelling
+        cutoff, texts = 0.0, [x for x in texts if re.findall(r"\d+", x) == numbers]
+    remedy = suggestion(str(value).lower(), texts, cutoff) or remedy
     expect(False, argument, f"one of {', '.join(map(str, words))}", value, remedy)
 
 

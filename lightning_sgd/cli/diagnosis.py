@@ -15,6 +15,7 @@ from typing import Any
 from jsonargparse import ArgumentParser
 from lightning.pytorch.strategies import StrategyRegistry
 
+from lightning_sgd._inputs.arguments import foreign_remedy
 from lightning_sgd.cli.class_names import class_path, known_classes, resolve, takes_plain_values
 from lightning_sgd.cli.errors import did_you_mean, nearest
 from lightning_sgd.cli.settings import KeyPath, Setting, missing_file
@@ -88,6 +89,9 @@ class _Walk:
         parser = ArgumentParser(exit_on_error=False)
         skip = getattr(action, "sub_add_kwargs", {}).get("skip", set())
         parser.add_class_arguments(cls, fail_untyped=False, skip=skip)
+        name = self.path[end : end + 1 + (self.path[end] == "init_args")][-1]
+        if (remedy := foreign_remedy(cls, name)) and all(x.dest != name for x in parser._actions):
+            return f"unknown {self.setting}. {remedy}"
         if self.path[end] == "init_args":
             return self.check(parser, end + 1)
         return self.check(parser, end) or self._init_args_missing(end)

@@ -27,6 +27,8 @@ GUIDES = {
     "HardSampleMonitor": "hard_samples",
     "CommunicationMonitor": "communication_monitor",
     **dict.fromkeys(("ethernet", "slow network", "bandwidth", "local_sgd_int2"), "slow_network"),
+    **dict.fromkeys(("int1", "int2", "int4", "int8", "ranks_per_replica", "FSDP2"), "clusters"),
+    "SIGTERM": "preemption",
     "param_groups": "parameter_groups",
     **dict.fromkeys(("RandomStates", "ResumableDataLoader", "export_checkpoint"), "checkpoints"),
     **{
@@ -133,7 +135,7 @@ def named_method(name: str) -> Method:
 
 def print_card(name: str) -> None:
     """Print the guide or card for this name or keyword, or list the methods that share the keyword."""
-    guide = next((page for key, page in GUIDES.items() if key.casefold() == name.casefold()), None)
+    guide = next((x for key, x in GUIDES.items() if name.casefold() in (key.casefold(), x)), None)
     matches = [] if guide or find(name) else search(name)
     if len(matches) > 1:
         _print_entries(matches)

@@ -156,6 +156,8 @@ def probe(optimizer: Optimizer) -> list[Kind]:
     # A constructor may take anything, such as a model. It runs only if the step needs it, as Adagrad's does.
     # Some fused optimizers run only on the device of the parameters.
     groups, failure = optimizer.param_groups, None
+    if any(group.get("lr") is None for group in groups):
+        raise ProbeError("its `lr` is None. Set it, for Adafactor with `relative_step=False`")
     devices = [torch.device("cpu"), *(x.device for group in groups for x in group["params"][:1])]
     for device, build in product(dict.fromkeys(devices), [_copy_attributes, _construct]):
         with random_states_kept([device]), warnings.catch_warnings(), torch.device("cpu"):
@@ -275,9 +277,9 @@ class ScaledStep:
                 self._kinds = [Kind.PROPORTIONAL] * num_groups
                 if warns:
                     warn_no_effect(
-                        f"`lr_compensation` has no effect on {type(self.optimizer).__name__}, because {error}. If it "
-                        "normalizes its step as Adam does, raise its learning rate by up to the square root of the "
-                        "number of replicas."
+                        f"`lr_compensation` has no effect on {type(self.optimizer).__name__}, because {error}. "
+                        "Without the compensation, an optimizer that normalizes its step as Adam does needs a higher "
+                        "learning rate, by up to the square root of the number of replicas."
                     )
         return self._kinds
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
+import sys
 from abc import ABC
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
-from lightning.pytorch.utilities import rank_zero_info
+from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import (
@@ -20,6 +21,7 @@ from lightning_sgd._inputs.validation import (
     warn_no_effect,
 )
 from lightning_sgd._lightning.loops import skips_backward
+from lightning_sgd._planning.round_costs import MIN_REPLICAS, advised_periods
 from lightning_sgd._run._message import action
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
@@ -86,9 +88,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     fragments = 1
     _takes_shards = True
 
-    against_sync_batchnorm = (
-        "Forward passes are not synchronized; `buffers='average'` averages the statistics."
-    )
+    against_sync_batchnorm = "That suffices: the running statistics are averaged by default."
 
     def __init__(
         self, *, buffers: BufferPolicy, optimizer_state: OptimizerStatePolicy, **settings: Any
@@ -299,7 +299,15 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         replica.is_shared = False
 
     def on_train_start(self) -> None:
-        """Say if a further ``fit`` starts the method anew, and write the start message."""
+        """Say if the period is too long or a further ``fit`` starts the method anew, and write the start message."""
+        if self._compensates and (count := self.num_replicas) > MIN_REPLICAS:
+            period, (advised, longest) = self.schedule.period(sys.maxsize), advised_periods(count)
+            if period and period > longest:
+                rank_zero_warn(
+                    f"A period of {period} is long for {count} replicas: in our study, the loss grew with their "
+                    f"product, and was 6% above DDP's at 64. Pass `period={advised}` to {type(self).__name__}, or "
+                    "form fewer replicas, as with `ranks_per_replica='node'`."
+                )
         trainer, has_outer = self._trainer, self.make_outer is not None
         if (
             has_outer

@@ -81,6 +81,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
     keeps_random_states = True
     """Read by the examination before the first step."""
 
+    _foreign_arguments = requirements.DDP_ARGUMENTS
     _has_checkpoint_formats = _overrides_step = False
     _direct_steps: DirectSteps | None = None
 
@@ -235,7 +236,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
         if trainer.state.fn != TrainerFn.FITTING:
             self._setup_evaluation(trainer)
             return
-        requirements.refuse_unsupported(self, self.against_sync_batchnorm, takes_shards)
+        self._refuse_unsupported()
         self._connect()
         super().setup(trainer)
         self._begin_with_optimizers()
@@ -243,8 +244,15 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
         self._evaluation.attach(trainer)
         self._grace_period.time_saves(trainer, has_folders=self._is_gathered)
 
+    def _refuse_unsupported(self) -> None:
+        if self.world_size == self.num_replicas == 1:
+            self._layer_sync = None  # as Lightning ignores it on one device
+        else:
+            requirements.refuse_sync_batchnorm(self, self._module, self.against_sync_batchnorm)
+        requirements.refuse_unsupported(self, self._takes_shards)
+
     def _check_optimizers(self) -> None:
-        requirements.refuse_unsupported(self, self.against_sync_batchnorm, self._takes_shards)
+        self._refuse_unsupported()
         self._layout.reshard(self._module)
         self._phases.join(Phase.AFTER_BACKWARD, self._refuse_unattached)
         clears = {getattr(type(each), "zero_grad", None) for each in self.optimizers}

@@ -41,7 +41,7 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
     """
 
     against_sync_batchnorm = (
-        "It mixes activations of all ranks before gradients are compared; use GroupNorm."
+        "It lets a faulty rank reach the others. For small batches, use GroupNorm."
     )
 
     def __init__(self, *, workers: Workers, **settings: Any) -> None:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from datetime import timedelta
-from inspect import unwrap
+from inspect import signature, unwrap
 from typing import TypeVar
 
 import torch
 import torch.distributed as dist
 from lightning.pytorch.strategies import DDPStrategy
 from torch.nn import Parameter, SyncBatchNorm
+from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.parameter import is_lazy
 
 from lightning_sgd._inputs.validation import Words, expect, expect_whole, warn_no_effect
@@ -45,10 +46,28 @@ ONE_GRADIENT = (
 
 RUN_ONE_BATCH = "Run one batch through the module in its constructor, under `torch.no_grad()`."
 
+_REMEDIES = {
+    "find_unused_parameters skip_all_reduce_unused_params": "Remove it: unused parameters need no flag.",
+    "broadcast_buffers forward_sync_buffers": (
+        "Remove it. Where the strategy offers them, `buffers='local'` replaces False and `buffers='rank0'` True."
+    ),
+    "init_sync": "Remove it: only initial weights that differ between ranks are sent.",
+    "accelerator parallel_devices device_ids output_device": "Set the Trainer's `accelerator` and `devices` instead.",
+    "cluster_environment checkpoint_io precision_plugin": "Pass it in the Trainer's `plugins` instead.",
+    "mixed_precision": "Set the Trainer's `precision` instead.",
+    "ddp_comm_hook ddp_comm_state ddp_comm_wrapper": "Remove it, and set `compression` where the strategy offers it.",
+    "model_averaging_period": "Use the `period` of LocalSGDStrategy instead.",
+    "process_group process_group_backend device_mesh": "Remove it: the strategy creates its process groups.",
+}
+DDP_ARGUMENTS = dict.fromkeys(
+    signature(torch.nn.parallel.DistributedDataParallel).parameters,
+    "Remove it: it configures DistributedDataParallel, which this strategy does not use.",
+) | {name: remedy for names, remedy in _REMEDIES.items() for name in names.split()}
+
 
 def expect_waiting_times(timeout: timedelta, sigterm_every_n_batches: int | None) -> None:
     """Raise unless the timeout is positive, and the interval a non-negative integer or ``None``."""
-    remedy = "For example, pass datetime.timedelta(minutes=30)."
+    remedy = "For example, pass datetime.timedelta(minutes=30), or '0:30:00' with its quotes."
     is_long = isinstance(timeout, timedelta) and timeout > timedelta(0)
     expect(is_long, "timeout", "a timedelta above 0", timeout, remedy)
     remedy = "Use 1 to keep the ranks within two steps, or 0 to let each stop alone."
@@ -56,16 +75,22 @@ def expect_waiting_times(timeout: timedelta, sigterm_every_n_batches: int | None
         expect_whole(sigterm_every_n_batches, 0, "sigterm_every_n_batches", remedy)
 
 
-def refuse_unsupported(strategy: DDPStrategy, why_unsynced: str, takes_shards: bool) -> None:
+def refuse_sync_batchnorm(strategy: DDPStrategy, module: torch.nn.Module, why: str) -> None:
+    """Raise if layers would exchange their batch statistics."""
+    norms = [part for part in module.modules() if isinstance(part, _BatchNorm)]
+    expected, remedy = f"False with {type(strategy).__name__}", f"Remove it from the Trainer. {why}"
+    expect(not (norms and syncs_batchnorm(strategy)), "sync_batchnorm", expected, True, remedy)
+    is_local = not any(isinstance(norm, SyncBatchNorm) for norm in norms)
+    remedy = f"Remove `convert_sync_batchnorm`, or use plain batch norm layers. {why}"
+    expect(is_local, "sync_batchnorm", expected, Words("SyncBatchNorm layers"), remedy)
+
+
+def refuse_unsupported(strategy: DDPStrategy, takes_shards: bool) -> None:
     """Raise if module, optimizers or trainer communicate by themselves, or steps take several gradients."""
     name = type(strategy).__name__
     module = strategy.lightning_module
     assert module is not None
-    parts = list(module.modules())
-    norms = [part for part in parts if isinstance(part, SyncBatchNorm)]
-    is_local = not syncs_batchnorm(strategy) and not norms
-    expect(is_local, "sync_batchnorm", f"False with {name}", True, why_unsynced)
-    wrapped = _named(parts, WRAPPERS)
+    wrapped = _named(module.modules(), WRAPPERS)
     remedy = f"{name} needs every rank to hold the whole module, unwrapped."
     expect(not wrapped, "model", "a plain module", wrapped, remedy)
     lazy = [key for key, tensor in _named_tensors(module) if is_lazy(tensor)]

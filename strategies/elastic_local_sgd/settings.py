@@ -79,7 +79,7 @@ def check_membership(given: dict[str, Any]) -> None:
         expect_url(given["lighthouse"])
     for name in ("exchange_timeout", "startup_timeout"):
         is_long = isinstance(given[name], timedelta) and given[name] > timedelta(0)
-        remedy = "For example, pass datetime.timedelta(seconds=30)."
+        remedy = "For example, pass datetime.timedelta(seconds=30), or '0:00:30' with its quotes."
         expect(is_long, name, "a timedelta above 0", given[name], remedy)
 
 

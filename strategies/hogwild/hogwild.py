@@ -111,9 +111,7 @@ class HogwildStrategy(EqualReplicasStrategy):
 
     exchanged = "parameters"
 
-    against_sync_batchnorm = (
-        "Forward passes are not synchronized; disable it, or set `share_buffers` to True."
-    )
+    against_sync_batchnorm = "With `share_buffers=True`, the running statistics are shared."
 
     metric_keys: ClassVar[tuple[str, ...]] = (
         "comm/bytes_per_step",

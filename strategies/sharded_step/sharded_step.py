@@ -88,7 +88,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
     own_keys = ("slice",)
 
     steps_slices = True
-    against_sync_batchnorm = "It exchanges statistics in the forward pass; use GroupNorm."
+    against_sync_batchnorm = "If a rank's batch is too small for batch norm, use GroupNorm."
 
     metric_keys: ClassVar[tuple[str, ...]] = (
         "comm/bytes_per_step",
