@@ -70,7 +70,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
             ``tail_start`` on.
         tail_start: Start of the tail, as a step or a fraction of all steps.
         buffers: How to treat floating-point buffers, such as batch norm statistics, when models are averaged:
-            ``average`` them, keep them ``local``, or copy from ``rank0``.
+            ``average`` them, keep them ``local``, or copy from ``rank0``. Large ones skip some compressed rounds.
         optimizer_state: What happens to each rank's optimizer state, such as momentum, when models are averaged during
             training: ``keep`` it, ``reset`` it, or ``average`` it too.
         initial_weights: ``broadcast`` the weights of rank 0, or only ``verify`` that they match on all ranks.
@@ -261,7 +261,9 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
             if self.fragments == 1:
                 replica.share()
             if is_last:
-                self.common_model.average_rest(replica)
+                steps, compression = replica.num_steps, self.compression if self._peers else None
+                num_rounds = (steps - self.warmup_steps) // (self.schedule.period(steps) or 1)
+                self.common_model.average_rest(replica, compression, num_rounds)
         if is_last:
             self._rounds.update_correction(replica)
 

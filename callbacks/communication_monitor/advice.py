@@ -23,6 +23,7 @@ from lightning_sgd._run.log import record_measurements
 from lightning_sgd._tensors._rendezvous import collective
 from lightning_sgd._tensors.distributed import gather_numbers, reduce_max
 from lightning_sgd.callbacks.communication_monitor.rank_table import mean_row
+from lightning_sgd.functional.distributed.step_time import WORTH_IT
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
 from lightning_sgd.strategies._comm.in_flight import start_messages
 from lightning_sgd.strategies._comm.stopwatch import Stopwatch
@@ -92,17 +93,24 @@ def advise(trainer: Trainer, clock: StepClock, ranks: list[StepTimes], batch_siz
 
 
 def _after_ddp(plan: Plan, times: StepTimes) -> str:
+    run = plan.training
+    broadcast = min(run.broadcast_seconds(run.buffer_bytes), times.waiting)
+    if not run.changing_bytes and broadcast > max(times.waiting / 2, WORTH_IT * times.seconds):
+        return action(
+            " DDP sends constant buffers: set `broadcast_buffers=False`, and measure again."
+        )
+    if not run.can_average and times.waiting > WORTH_IT * times.seconds:
+        return action(" Keep DDP: replicas of several ranks do not support sparse gradients.")
     if not plan.is_exact:
         is_studied = plan.training.num_nodes <= MAX_REPLICAS
         loss = f"{plan.loss_gap:.1%} more loss in our study"
         loss = loss if is_studied else "loss unknown at this scale"
-        expected = f" For about {milliseconds(plan.step)} ({loss}), try:"
+        first = "remove `sync_batchnorm` and " * run.sync_batchnorm
+        expected = f" For about {milliseconds(plan.step)} ({loss}), {first}try:"
         return action(expected) + verbatim(plan.strategy_yaml())
     if times.waiting - plan.choice.waiting > MUCH_WAITING * times.seconds:
-        return action(
-            " Keep DDP: gradients cause little of that wait. Check for uneven batches, large buffers and "
-            "`sync_dist=True`."
-        )
+        causes = "`sync_batchnorm`, " * run.sync_batchnorm + "uneven batches and `sync_dist=True`"
+        return action(f" Keep DDP: gradients cause little of that wait. Check for {causes}.")
     return action(" DDP is fine: no other strategy would save a tenth of the time to its loss.")
 
 

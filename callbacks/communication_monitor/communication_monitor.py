@@ -196,7 +196,8 @@ class CommunicationMonitor(Monitor):
         self.source = find_source(trainer)
         if trainer.world_size > 1 and not isinstance(self.source, CountedTraffic):
             self._waits = Waits(trainer, self._guard.attempt)
-            self._step_clock = StepClock(trainer, partial(self._read, waits=False))
+            payload = getattr(self.source, "payload", None)
+            self._step_clock = StepClock(trainer, partial(self._read, waits=False), payload)
         self._mark, self._clock = self._read(), time.perf_counter()
         self._last_step = trainer.global_step
         if not self._restored:
@@ -264,6 +265,8 @@ class CommunicationMonitor(Monitor):
         self._let_go()
 
     def _let_go(self) -> None:
+        if self._step_clock and self._step_clock.payload:
+            self._step_clock.payload.remove()
         waits, self._waits = self._waits, None
         watch, self._watch, self._step_clock = self._watch, None, None
         if waits is not None:

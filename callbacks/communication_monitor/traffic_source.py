@@ -15,6 +15,7 @@ from lightning_sgd.functional.distributed.traffic import (
     all_reduce_traffic,
     broadcast_traffic,
 )
+from lightning_sgd.strategies._core.payload import Payload
 
 
 class TrafficSource(Protocol):
@@ -64,19 +65,21 @@ class ReducedGradients:
     def __init__(self, wrapper: DistributedDataParallel, num_ranks: int) -> None:
         self.wrapper, self.num_ranks = wrapper, num_ranks
         self.num_bytes = 0.0
+        self.payload = Payload(wrapper.module, broadcasts=wrapper.broadcast_buffers)
         self._compressed = _num_compressed(_comm_hook(wrapper)[1])
 
     def read(self) -> Traffic:
         """Return the bytes alone."""
-        return Traffic(self.num_bytes, math.nan, math.nan)
+        gathered = (self.num_ranks - 1) * float(self.payload.sparse_bytes)
+        return Traffic(self.num_bytes + gathered, math.nan, math.nan)
 
     def after_backward(self) -> None:
         """Count what this pass sent."""
         if not self.wrapper.require_backward_grad_sync:
             return
         module = self.wrapper.module
-        gradients = [p for p in module.parameters() if p.requires_grad]
-        reduced = self._reduced_bytes(gradients)
+        gradients = {p for p in module.parameters() if p.requires_grad}
+        reduced = self._reduced_bytes(list(gradients.difference(self.payload.count(gradients))))
         self.num_bytes += (
             math.nan if reduced is None else all_reduce_traffic(reduced, self.num_ranks)[0]
         )

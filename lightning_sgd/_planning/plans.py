@@ -15,7 +15,9 @@ from lightning_sgd._planning.round_costs import (
     encoding_seconds,
     nearest_measured,
 )
+from lightning_sgd.functional.distributed.buffer_rounds import buffer_periods
 from lightning_sgd.functional.distributed.step_time import (
+    BYTES_PER_ELEMENT,
     WORTH_IT,
     Choice,
     Costs,
@@ -25,7 +27,8 @@ from lightning_sgd.functional.distributed.step_time import (
     choose_strategy,
     waiting_times,
 )
-from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
+from lightning_sgd.functional.distributed.topologies import num_hops
+from lightning_sgd.functional.distributed.traffic import all_reduce_traffic, broadcast_traffic
 from lightning_sgd.functional.noise.noise_scale import factors_towards, steps_ratio
 
 NUM_BYTES = 4
@@ -72,6 +75,34 @@ class Training:
     element_size: float = NUM_BYTES  # of DDP's gradients; rounds are in float32
     needs_sharding: bool = False  # because the measured run was sharded
     ddp_waiting: float | None = None  # as measured; hooks and small buckets can beat the model
+    sparse_parameters: float = 0
+    sparse_bytes: float = 0  # of a rank's sparse gradients in a step
+    buffer_bytes: float = 0  # that DDP broadcasts
+    statistics_bytes: float = 0  # of normalization layers
+    changing_bytes: float = 0  # of the other buffers that training changes
+    sync_batchnorm: bool = False
+
+    @property
+    def dense_bytes(self) -> int:
+        """Size of DDP's all-reduce."""
+        return max(1, math.ceil(self.element_size * (self.parameters - self.sparse_parameters)))
+
+    @property
+    def can_average(self) -> bool:
+        """Whether a node can be a replica."""
+        return self.gpus_per_node == 1 or not self.sparse_parameters
+
+    @property
+    def link(self) -> Link:
+        """The slowest link of a ring over all ranks."""
+        rates = [self.bandwidth] * (self.num_nodes > 1)
+        rates += [self.intra_node_bandwidth] * (self.gpus_per_node > 1)
+        return Link(self.latency, min(rates))
+
+    def broadcast_seconds(self, size: float) -> float:
+        """Return the time of a broadcast, which NCCL pipelines and gloo repeats at each level of a tree."""
+        hops = num_hops(max(2, self.num_nodes))
+        return size and self.link.seconds(size * (hops if self.backend == "gloo" else 1), hops)
 
     @property
     def num_nodes(self) -> int:
@@ -117,13 +148,21 @@ def measured_inputs(run: Mapping[str, float], device: str = "cpu") -> dict[str, 
     ranks, nodes = counts.get("ranks", 0), counts.get("nodes", 1)
     links = "bandwidth", "latency", "intra_node_bandwidth"
     integers = "parameters", "frozen_parameters", "batch_size", "accumulated"
+    sizes = (
+        "sparse_parameters",
+        "sparse_bytes",
+        "buffer_bytes",
+        "statistics_bytes",
+        "changing_bytes",
+    )
     inputs = {
+        **{name: found.get(name) for name in sizes},
         **{name: found.get(name) for name in (*links, "step_time", "element_size", "ddp_waiting")},
         **{name: counts.get(name) for name in integers},
         "ranks": ranks > 1 and ranks,
         # On one node, the link in question is that between its ranks.
         "gpus_per_node": ranks // nodes if nodes > 1 else 1,
-        "needs_sharding": "needs_sharding" in found,
+        **{name: name in found for name in ("needs_sharding", "sync_batchnorm")},
         "backend": "gloo" if device == "cpu" else "nccl",
         "device": "cpu" if device == "cpu" else "gpu",
     }
@@ -229,6 +268,31 @@ class Plan:
         return seconds * self.fragments / self.choice.period
 
     @property
+    def buffer_bytes(self) -> float:
+        """Mean size of the buffers in a step of DDP, or in a round; overlap combines them only to evaluate."""
+        run, size = self.training, self.training.changing_bytes
+        if self.is_exact or self.overlaps or (size and not run.buffer_bytes):
+            return run.buffer_bytes * (self.is_exact and not self.is_sharded)
+        if self.compression is not None:
+            limit = BYTES_PER_ELEMENT[self.compression] * run.parameters
+            size /= buffer_periods({"all": size}, limit)["all"]
+        return size + 2 * run.statistics_bytes  # in float64
+
+    @property
+    def other_seconds(self) -> float:
+        """Seconds per step for buffers and sparse gradients, which nothing hides."""
+        run, size = self.training, self.buffer_bytes
+        if self.is_exact:  # sizes, indices and values are gathered
+            gather = run.sparse_bytes and (run.ranks - 1) * run.link.seconds(run.sparse_bytes, 3)
+            return run.broadcast_seconds(size) + gather
+        # The statistics, or the checksums of the others.
+        reduced = round(size) * (not run.changing_bytes)
+        seconds = run.link.costs(run.num_nodes, reduced).all_reduce
+        return (
+            size and (seconds + run.broadcast_seconds(round(size) - reduced)) / self.choice.period
+        )
+
+    @property
     def method(self) -> Method:
         """The strategy."""
         return FSDP2 if self.is_exact and self.is_sharded else METHODS[self.choice.strategy]
@@ -291,14 +355,17 @@ class Plan:
     def traffic(self) -> float:
         """Bytes that a node sends to others per step, on average."""
         run = self.training
-        size = round(run.element_size * run.parameters)
         if run.num_nodes == 1:
             return 0.0
+        count = broadcast_traffic if self.is_exact or run.changing_bytes else all_reduce_traffic
+        buffers, _ = count(round(self.buffer_bytes), run.num_nodes)
         if self.is_exact:
             # A ring over all ranks leaves each node once.
-            sent, _ = all_reduce_traffic(size, run.ranks)
+            sent, _ = all_reduce_traffic(run.dense_bytes, run.ranks)
+            sent += buffers + (run.ranks - 1) * run.sparse_bytes
             return sent * _fsdp_volume(run) if self.is_sharded else sent
-        return run.replicas().round_bytes(run.parameters, self.compression) / self.choice.period
+        weights = run.replicas().round_bytes(run.parameters, self.compression)
+        return (weights + buffers) / self.choice.period
 
     @property
     def checkpoint(self) -> int:
@@ -323,10 +390,13 @@ class Plan:
             return "strategy: ddp"
         else:
             path = f"lightning_sgd.{self.method.name}"
+            run = self.training
+            like_ddp = "rank0" if run.buffer_bytes else "local"
             settings = {
                 "period": self.choice.period,
                 "compression": self.compression,
                 "lr_compensation": True,  # the strategy finds out whether the optimizer needs it
+                "buffers": run.changing_bytes and like_ddp,
                 "outer_optimizer": self.overlaps and "delayed_average",
                 "fragments": self.overlaps and self.fragments,
                 "ranks_per_replica": self.ranks_per_replica > 1 and "node",
@@ -370,22 +440,23 @@ def list_plans(today: Training, known_batch: int) -> list[Plan]:
         ratio = steps_ratio(scale, known_batch, training.samples_per_step) if scale else 1.0
         num_steps = ratio * today.samples / (known_batch if scale else before)
         ddp = Plan(training, num_steps, known_batch, ratio, *_ddp(training))
+        waiting = min(ddp.choice.waiting + ddp.other_seconds, today.ddp_waiting or math.inf)
+        ddp = replace(ddp, choice=Choice("ddp", 1, waiting))
         plans.append(ddp if ddp.fits else _fully_sharded(ddp))
-        if today.num_nodes > 1:
+        if today.num_nodes > 1 and today.can_average:
             plans += _between_nodes(ddp)
     return plans
 
 
 def _ddp(run: Training) -> tuple[Costs, Choice]:
-    size, replicas = math.ceil(run.element_size * run.parameters), run.replicas()
-    links = [replicas.between] * (run.num_nodes > 1) + [replicas.inside] * (run.gpus_per_node > 1)
+    size, replicas = run.dense_bytes, run.replicas()
     # One ring over all ranks has the rate of its slowest link, and the hops of both levels.
-    costs = Link(0.0, min(link.rate for link in links)).costs(run.ranks, size)
+    costs = Link(0.0, run.link.rate).costs(run.ranks, size)
     levels = (replicas.between, run.num_nodes), (replicas.inside, run.gpus_per_node)
     hops = sum(link.costs(n, 0, by_trees=run.backend == "nccl").all_reduce for link, n in levels)
     costs = replace(costs, all_reduce=costs.all_reduce + hops)
     waiting = waiting_times(costs, run.compute, size, run.accumulated)["ddp"].seconds()
-    return costs, Choice("ddp", 1, min(waiting, run.ddp_waiting or math.inf))
+    return costs, Choice("ddp", 1, waiting)
 
 
 def _fully_sharded(ddp: Plan) -> Plan:
@@ -411,5 +482,5 @@ def with_rounds(ddp: Plan, name: StrategyName, period: int, compression: str | N
     size = run.parameters / plan.fragments
     costs = run.replicas(plan.is_sharded).costs(size, compression, by_trees=plan.uses_nccl)
     waiting = waiting_times(costs, run.compute, math.ceil(NUM_BYTES * size))[name]
-    choice = Choice(name, period, waiting.seconds(period // plan.fragments))
+    choice = Choice(name, period, waiting.seconds(period // plan.fragments) + plan.other_seconds)
     return replace(plan, costs=costs, choice=choice)

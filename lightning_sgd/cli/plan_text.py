@@ -86,6 +86,11 @@ def _cluster_settings(plan: Plan) -> Iterator[Decision]:
     if not plan.is_exact:
         why = "averaging shortens the steps of Adam and Muon; SGD is left as it is"
         yield Decision("compensation", "on", why)
+    if plan.other_seconds:
+        what = "broadcast buffers and gathered sparse gradients" if plan.is_exact else "buffers"
+        yield Decision(
+            "other traffic", f"{_time(plan.other_seconds)} per step", f"{what}, beside R"
+        )
     if plan.save_distributed_checkpoint:
         why = f"a single file would take {decimal(plan.checkpoint)}"
         yield Decision("checkpoint", "distributed", why)
@@ -112,7 +117,7 @@ def describe(plan: Plan, today: Plan) -> str:
     nodes = f" on m = {run.num_nodes} node{'s' * (run.num_nodes > 1)}" * (run.gpus_per_node > 1)
     rate = run.bandwidth if run.num_nodes > 1 else run.intra_node_bandwidth
     size = BYTES_PER_ELEMENT[plan.compression] * run.parameters / plan.fragments
-    size = run.element_size * run.parameters if plan.is_exact else size
+    size = run.dense_bytes if plan.is_exact else size
     saving = f" Saving adds {decimal(plan.saving_memory)}." * (not plan.is_exact)
     lines = [
         f"Training time: {_time(plan.seconds)}{before * (plan is not today)} (cost model, {checked}).",
@@ -181,6 +186,8 @@ def to_yaml(plan: Plan, today: Plan) -> str:
         lines += [f"num_nodes: {run.num_nodes}", f"devices: {run.gpus_per_node}"]
     if run.accumulated != today.training.accumulated:
         lines.append(f"accumulate_grad_batches: {run.accumulated}")
+    if run.sync_batchnorm and not plan.is_exact:
+        lines.append("sync_batchnorm: false")
     return "\n  ".join(["trainer:", *lines, plan.strategy_yaml()])
 
 

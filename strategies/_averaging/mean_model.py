@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Literal, TypeAlias
 
@@ -11,7 +12,15 @@ from torch.nn import Module
 from torch.optim import Optimizer
 
 from lightning_sgd._inputs.validation import warn_no_effect
+from lightning_sgd._tensors.shards import is_sharded
+from lightning_sgd.functional.distributed.buffer_rounds import (
+    SMALL_BYTES,
+    STATISTICS,
+    buffer_periods,
+)
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, elements, real, unique
+from lightning_sgd.functional.distributed.step_time import BYTES_PER_ELEMENT
+from lightning_sgd.strategies._averaging.round_means import average_narrow, packed_buckets
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import short_hash
 from lightning_sgd.strategies._comm.finite_means import FiniteMeans
@@ -140,15 +149,40 @@ class MeanModel(CommonModel):
         replica.share()
         return moved
 
-    def average_rest(self, replica: OptimizerParameters) -> None:
-        """Continue with buffers and optimizer state as the policies say; the weights stay as they are."""
+    def average_rest(
+        self, replica: OptimizerParameters, compression: str | None = None, num_rounds: int = 0
+    ) -> None:
+        """Continue with buffers and optimizer state as the policies say; large buffers skip compressed rounds."""
         if self.exchange is not None:
             if replica.index == 0 and self.buffer_policy != "local":
                 self.follow_new_buffers()
                 self._compare_in_round(_without(self._buffers, self._varying_buffers))
-                self._average_buffers(self._varying_buffers, Purpose.ROUND)
-                self._buffers_diverged = False
+                if periods := self._periods(buffers := self._varying_buffers, compression):
+                    # Of those that differ now, since a resumed run knows of no others.
+                    buffers = self.exchange.differing(buffers, self._step)
+                    periods = self._periods(buffers, compression)
+                due = [x for x in buffers if num_rounds % periods.get(x, 1) == 0]
+                self._average_buffers(due, Purpose.ROUND)
+                self._buffers_diverged = len(due) < len(buffers)
             self._average_state(self.exchange, replica)
+
+    def _large(self, buffers: Sequence[Tensor]) -> dict[Tensor, str]:
+        """Name those that are not sent with the normalization statistics."""
+        named = {x: k for k, x in self._named_buffers().items() if not k.endswith(STATISTICS)}
+        found = {x: named[x] for x in buffers if x in named and not is_sharded(x)}
+        return found if sum(x.nbytes for x in found) > SMALL_BYTES else {}
+
+    def _periods(self, buffers: Sequence[Tensor], compression: str | None) -> dict[Tensor, int]:
+        """Return the periods above one round that keep the buffers within the bytes of the compressed weights."""
+        if compression is None or not (large := self._large(buffers)):
+            return {}
+        # By layer: the sums and the counts of a codebook are of no use apart.
+        layers, sizes = {x: name.rpartition(".")[0] for x, name in large.items()}, Counter[str]()
+        for buffer, layer in layers.items():
+            sizes[layer] += buffer.nbytes
+        count = sum(x.numel() for x in {x for each in self.replicas for x in each.tensors})
+        periods = buffer_periods(sizes, BYTES_PER_ELEMENT[compression] * count)
+        return {x: periods[layer] for x, layer in layers.items() if periods[layer] > 1}
 
     def finalize(self) -> None:
         """Leave the mean on all ranks."""
@@ -227,17 +261,24 @@ class MeanModel(CommonModel):
         return others
 
     def _average_buffers(self, buffers: Sequence[Tensor], purpose: Purpose) -> None:
-        assert self.exchange is not None
-        # In float64, so that elements that are equal on all ranks keep their value.
-        flat = FlatBuffers(buffers, exact=True)
-        flat.pack()
-        if self.buffer_policy == "average":
-            self.exchange.all_reduce_mean(flat, purpose, self._step)
-        else:
-            self.exchange.broadcast(flat, purpose, self._step)
-            if isinstance(self.exchange, FiniteMeans):
-                self.exchange.check(flat, purpose, self._step)
-        flat.unpack()
+        exchange, step, large = self.exchange, self._step, list(self._large(buffers))
+        assert exchange is not None
+        self.blends.sample(buffers if self.buffer_policy == "average" else ())
+        for flat, dtype in packed_buckets(_without(buffers, large), large):
+            if self.buffer_policy == "rank0":
+                for buffer in flat.buffers:
+                    exchange.broadcast_(wire := buffer.to(dtype), purpose, step)
+                    buffer.copy_(wire)
+            elif dtype == torch.float64:
+                exchange.all_reduce_mean(flat, purpose, step)  # which checks it
+                flat.unpack()
+                continue
+            else:
+                average_narrow(flat, dtype, exchange.inside, exchange.peers, purpose, step)
+            if isinstance(exchange, FiniteMeans):
+                exchange.check(flat, purpose, step)
+            flat.unpack()
+        self.blends.compare(self._parameters)
 
     def _average_state(self, exchange: Collectives, replica: OptimizerParameters) -> None:
         if exchange.peers.num_ranks == 1:

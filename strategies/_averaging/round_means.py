@@ -1,11 +1,12 @@
-"""The mean of the replicas' weights in a round: exact, or from quantized displacements."""
+"""The mean of the replicas' weights and buffers in a round: exact, or from quantized displacements."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Iterator, Sequence, Set
 from functools import partial
-from typing import Protocol
+from typing import Any, Protocol
 
+import torch
 from torch import Tensor
 
 from lightning_sgd._tensors.devices import chunks, to_host, upload
@@ -14,7 +15,11 @@ from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffer
 from lightning_sgd.functional.distributed.quantization import ErrorFeedback, is_far, rotate
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.finite_means import FiniteMeans
-from lightning_sgd.strategies._comm.replica_groups import PendingPacked, Slices
+from lightning_sgd.strategies._comm.replica_groups import (
+    PendingPacked,
+    Slices,
+    buckets,
+)
 
 
 class Peers(Protocol):
@@ -25,6 +30,11 @@ class Peers(Protocol):
 
     def all_reduce_mean(self, flat: FlatBuffers, purpose: Purpose, step: int) -> None:
         """Replace packed buffers by their mean over the replicas."""
+
+    def reduce_rows(
+        self, rows: Tensor, combine: Callable[[Tensor], Tensor], purpose: Purpose, step: int, /
+    ) -> Tensor:
+        """All-reduce bytes."""
 
 
 class PackedPeers(Peers, Protocol):
@@ -224,3 +234,34 @@ def carry_feedback(
                 into, values = blocks.view(-1)[max(start, 0) :], error[max(-start, 0) :]
                 into[: len(values)] = values[: len(into)]
             feedback.residuals[f"sent {i}"] = turn_(blocks)
+
+
+def packed_buckets(
+    small: Sequence[Tensor], large: Sequence[Tensor]
+) -> Iterator[tuple[FlatBuffers, torch.dtype]]:
+    """Pack tensors in float64, in which a mean keeps equal elements; each bucket comes with the dtype to send."""
+    groups = [(list(small), torch.float64)] if small else []
+    for dtype in dict.fromkeys(x.dtype for x in large):
+        same = [x.detach() for x in large if x.dtype == dtype]
+        groups += [(bucket, dtype.to_real()) for bucket in buckets(same)]
+    for tensors, dtype in groups:
+        (flat := FlatBuffers(tensors, exact=True)).pack()
+        yield flat, dtype
+
+
+def average_narrow(
+    flat: FlatBuffers, dtype: torch.dtype, inside: Any, peers: Peers, purpose: Purpose, step: int
+) -> None:
+    """Average float64 buffers over all ranks. Replicas send ``dtype``, and unlike a ring round no partial sum."""
+
+    def combine(rows: Tensor) -> Tensor:
+        return rows.view(dtype).double().mean(dim=0).to(dtype).view(torch.uint8)
+
+    if inside is not None:
+        inside.all_reduce_mean(flat, purpose, step)
+    for buffer in flat.buffers:
+        part = Slices(inside).wire(buffer)[HEADER:]
+        rows = torch.nn.functional.pad(part, (0, -len(part) % peers.num_ranks)).to(dtype)
+        rows = rows.view(peers.num_ranks, -1).view(torch.uint8)
+        mean = peers.reduce_rows(rows, combine, purpose, step).view(dtype).flatten()
+        Slices(inside).put(mean[: len(part)].double(), buffer, purpose, step)

@@ -10,7 +10,12 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
-from lightning_sgd.strategies._comm.collectives import Collectives, Purpose, place
+from lightning_sgd.strategies._comm.collectives import (
+    Collectives,
+    Purpose,
+    all_gather_single,
+    place,
+)
 from lightning_sgd.strategies._comm.failures import raise_out_of_sync, raise_together
 from lightning_sgd.strategies._comm.fingerprints import short_hash
 from lightning_sgd.strategies._comm.in_flight import InFlight, start_messages
@@ -18,8 +23,6 @@ from lightning_sgd.strategies._comm.in_flight import InFlight, start_messages
 if TYPE_CHECKING:
     from datetime import timedelta
 
-# The names of torch 2.13, which deprecates the older ones.
-all_gather_single = getattr(dist, "all_gather_single", dist.all_gather_into_tensor)
 _reduce_scatter = getattr(dist, "reduce_scatter_single", dist.reduce_scatter_tensor)
 
 DIRECT_BYTES = 2**14

@@ -51,6 +51,8 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
 _log = logging.getLogger(__name__)
+# The name of torch 2.13, which deprecates the older one.
+all_gather_single = getattr(dist, "all_gather_single", dist.all_gather_into_tensor)
 
 
 class Purpose(IntEnum):
@@ -189,6 +191,17 @@ class Collectives:
                     self._raise_mismatch(purpose, step)
                 wire.div_(self.num_ranks)
             self._from_wire(wire, buffer, purpose, step)
+
+    def reduce_rows(
+        self, rows: Tensor, combine: Callable[[Tensor], Tensor], purpose: Purpose, step: int
+    ) -> Tensor:
+        """All-reduce bytes: rank i combines the i-th rows of all ranks, and sends the result to all."""
+        self._enter(purpose, step)
+        with self.timed(purpose, step):
+            result = all_reduce_packed(self._group_for(rows), rows, combine)
+            self._count(*all_reduce_traffic(rows.nbytes, self.num_ranks))
+            self._wait(InFlight(step=step))
+        return result
 
     def expect_same_place(self, flat: FlatBuffers, purpose: Purpose, step: int) -> None:
         """Raise if a rank is in another exchange, by an all-reduce of these buffers, which are overwritten."""
@@ -487,6 +500,15 @@ class Collectives:
         # Every rank sees the same sum of tags, so that all come here.
         numbers = gather(torch.tensor([purpose, step]), self.num_ranks, self.control_group)
         raise_out_of_sync(self, (place(*row) for row in numbers.tolist()))
+
+
+def all_reduce_packed(
+    group: dist.ProcessGroup, packed: Tensor, combine: Callable[[Tensor], Tensor]
+) -> Tensor:
+    received = torch.empty_like(packed)
+    dist.all_to_all_single(received, packed, group=group)
+    all_gather_single(received.view(-1), combine(received).view(-1), group=group)
+    return received
 
 
 def place(purpose: int, step: int) -> str:

@@ -15,8 +15,14 @@ from lightning_sgd._tensors.devices import block_size
 from lightning_sgd.functional.distributed.block_layout import BLOCK
 from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic, send_traffic
-from lightning_sgd.strategies._comm.all_to_all import all_gather_single, payload_tag
-from lightning_sgd.strategies._comm.collectives import Collectives, Purpose, place
+from lightning_sgd.strategies._comm.all_to_all import payload_tag
+from lightning_sgd.strategies._comm.collectives import (
+    Collectives,
+    Purpose,
+    all_gather_single,
+    all_reduce_packed,
+    place,
+)
 from lightning_sgd.strategies._comm.failures import raise_out_of_sync, raise_together
 from lightning_sgd.strategies._comm.fingerprints import short_hash
 from lightning_sgd.strategies._comm.in_flight import (
@@ -63,7 +69,7 @@ class ReplicaGroup(Collectives):
         """Average tensors in place, in float32 or better, one bucket at a time."""
         pending = InFlight(step=step)
         with self.timed(purpose, step):
-            for bucket in _buckets(tensors):
+            for bucket in buckets(tensors):
                 flat = FlatBuffers(bucket)
                 flat.pack()
                 for buffer in flat.buffers:
@@ -205,7 +211,7 @@ class Counterparts(Collectives):
         else:
             self._enter(purpose, step)
             with self.timed(purpose, step):
-                pending.result = _all_reduce_packed(self._group_for(packed), packed, combine)
+                pending.result = all_reduce_packed(self._group_for(packed), packed, combine)
         self._count(*all_reduce_traffic(packed.nbytes, self.num_ranks))
         self._in_flight.append(pending)
         return pending
@@ -317,16 +323,7 @@ def _differ(places: Tensor) -> bool:
     return bool((places != places[0]).any())
 
 
-def _all_reduce_packed(
-    group: dist.ProcessGroup, packed: Tensor, combine: Callable[[Tensor], Tensor]
-) -> Tensor:
-    received = torch.empty_like(packed)
-    dist.all_to_all_single(received, packed, group=group)
-    all_gather_single(received.view(-1), combine(received).view(-1), group=group)
-    return received
-
-
-def _buckets(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
+def buckets(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
     """Group consecutive tensors, so that the temporary buffer stays small; large contiguous ones are split."""
     bucket: list[Tensor] = []
     size = 0

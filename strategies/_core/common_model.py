@@ -13,6 +13,7 @@ from torch import Tensor
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import checksums
 from lightning_sgd.strategies._comm.roll_call import RollCall
+from lightning_sgd.strategies._guards.blend_check import BlendCheck
 from lightning_sgd.strategies._guards.reload_watch import ReloadWatch
 from lightning_sgd.strategies._weights.hook_edits import (
     FollowedBuffers,
@@ -41,7 +42,7 @@ class CommonModel(ABC):
     def __init__(self, buffers: Callable[[], Mapping[str, Tensor]]) -> None:
         self._named_buffers, self._has_buffers = buffers, bool(buffers())
         self.combines_weights = True  # that hooks have edited on all ranks
-        self.adopts_buffers = True
+        self.adopts_buffers, self.blends = True, BlendCheck(buffers)
         # This rank's values of the replaced tensors, while the common values are in place.
         self._own: dict[Tensor, Tensor] | None = None
         self._placed: dict[Tensor, Tensor] = {}  # the common values, to recognize edits of hooks

@@ -13,6 +13,7 @@ from lightning_sgd._tensors.samples import loader_batch_size
 from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.functional.distributed.traffic import Traffic
 from lightning_sgd.strategies._comm.stopwatch import Event, Stopwatch
+from lightning_sgd.strategies._core.payload import Payload
 
 FIRST_STEPS = 4
 """These compile kernels and allocate buffers. They are discarded as soon as another one begins."""
@@ -43,8 +44,10 @@ class StepClock:
         traffic: Of the timed batches, with their number of steps.
     """
 
-    def __init__(self, trainer: Trainer, read: Callable[[], Traffic]) -> None:
-        self._trainer, self._read = trainer, read
+    def __init__(
+        self, trainer: Trainer, read: Callable[[], Traffic], payload: Payload | None
+    ) -> None:
+        self._trainer, self._read, self.payload = trainer, read, payload
         self._begin: tuple[Traffic, int, Event] | None = None
         self._is_warm = False
         self._reset()
@@ -110,7 +113,7 @@ class StepClock:
             "accumulated": accumulated,
             "batch_size": loader_batch_size(trainer.train_dataloader) or 0,
             "batches": num_ranks * num_batches_done(trainer),
-        }
+        } | (self.payload.describe(FIRST_STEPS + self.traffic.num_steps) if self.payload else {})
 
 
 def milliseconds(seconds: float) -> str:

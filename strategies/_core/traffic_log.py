@@ -10,9 +10,14 @@ from torch.nn.parameter import is_lazy
 from lightning_sgd._lightning.loops import num_stepped_batches
 from lightning_sgd._run._message import detail
 from lightning_sgd._run.log import log_metrics, logger_names, record_measurements
-from lightning_sgd.functional.distributed.traffic import Traffic, all_reduce_traffic
+from lightning_sgd.functional.distributed.traffic import (
+    Traffic,
+    all_reduce_traffic,
+    broadcast_traffic,
+)
 from lightning_sgd.strategies._core.method import Family
-from lightning_sgd.strategies._core.step_clock import ENOUGH_STEPS
+from lightning_sgd.strategies._core.payload import Payload
+from lightning_sgd.strategies._core.step_clock import ENOUGH_STEPS, StepClock
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 
 
@@ -27,6 +32,13 @@ class TrafficLog:
         self._last_batch = -1
         self._resumed_at: list[int] = []  # steps of each optimizer before this run
         self._gradient_bytes = 0  # of all steps of this run, to compare with DDP
+
+    def start(self) -> StepClock:
+        """Observe the module, and return a new clock."""
+        if (clock := self.method.step_clock) and clock.payload:  # of a finder's trial
+            clock.payload.remove()
+        self.payload = Payload(self.trainer.lightning_module)
+        return StepClock(self.trainer, self.counts, self.payload)
 
     def introduction(self) -> str:
         """Return the start message, and count from here."""
@@ -52,6 +64,8 @@ class TrafficLog:
     def after_step(self, replica: OptimizerParameters) -> None:
         """Count an optimizer step, and log the traffic if that is due."""
         self._gradient_bytes += replica.num_bytes
+        for param in self.payload.count(replica.tensors) if self.payload.sparse else ():
+            self._gradient_bytes -= param.numel() * max(4, param.itemsize)
         trainer, traffic = self.trainer, self.method.traffic or Traffic()
         batch = num_stepped_batches(trainer)
         # In manual optimization several optimizers may step in one batch, which counts once.
@@ -117,8 +131,11 @@ class TrafficLog:
             steps += f" steps, {', '.join(map(str, new))} of them in this run"
         else:
             steps += " steps"
+        buffers = traffic.num_steps * self.payload.buffer_bytes
         # Per rank, and between replicas: DDP's ring crosses the link of a replica once in each direction.
         gradients, _ = all_reduce_traffic(self._gradient_bytes, self.exchange.num_ranks)
+        gradients += (self.exchange.num_ranks - 1) * float(self.payload.sparse_bytes)
+        gradients += broadcast_traffic(buffers, self.exchange.num_ranks)[0]
         where = "" if self.size == 1 else " to other replicas"
         if not self.is_sharded:
             gradients /= self.size

@@ -40,7 +40,6 @@ from lightning_sgd.strategies._core.evaluation import Evaluation
 from lightning_sgd.strategies._core.method import Family
 from lightning_sgd.strategies._core.rank_checkpoints import Rank, RankCheckpoints
 from lightning_sgd.strategies._core.step import Phase, Step
-from lightning_sgd.strategies._core.step_clock import StepClock
 from lightning_sgd.strategies._core.traffic_log import TrafficLog
 from lightning_sgd.strategies._guards import requirements
 from lightning_sgd.strategies._guards.gradient_hooks import (
@@ -327,7 +326,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
         if self.replaces_all_reduce and self.is_global_zero:
             step.local_gradients = LocalGradientCheck(self._trainer, self._moves_gradients)
         if self.traffic is not None:
-            self.step_clock = StepClock(self._trainer, self._traffic_log.counts)
+            self.step_clock = self._traffic_log.start()
             step.join(Phase.END, self._traffic_log.after_step)
         announce(self._trainer, type(self).__name__, "start", self._introduction() + ".")
 
@@ -472,6 +471,8 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
                 self.shared_stop.leave()
 
     def _tear_down(self) -> None:
+        if self.step_clock and self.step_clock.payload:
+            self.step_clock.payload.remove()
         self.step_clock = self._direct_steps = None
         self._phases.detach()
         self._evaluation.detach()

@@ -78,7 +78,9 @@ class AgreedBuffers(CommonModel):
         agreed = self.agree(buffers)
         self.identical = [buffer for buffer in buffers if buffer not in agreed]
         self._back_up(list(agreed), list(agreed.values()))
+        self.blends.sample(agreed)
         copy_all_(list(agreed), list(agreed.values()))
+        self.blends.compare(self.parameters)
 
     def _weights(self) -> list[Tensor]:
         return list(self.parameters)

@@ -12,6 +12,7 @@ from lightning_sgd._lightning.namespaces import KNOWN_PACKAGES
 from lightning_sgd._tensors.batches import tensors_in
 from lightning_sgd._tensors.devices import chunks, to_host
 from lightning_sgd._tensors.shards import is_sharded
+from lightning_sgd.functional.distributed.buffer_rounds import STATISTICS
 from lightning_sgd.functional.distributed.flat_buffers import elements
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import layout
@@ -91,7 +92,7 @@ def have_means(tensors: Sequence[Tensor], named: Mapping[str, Tensor]) -> list[b
     """Tell which of this rank's tensors are floating-point and not masks."""
     refuse_sparse(tensors, named)
     # Batch norm statistics are never masks, and reading them would synchronize with the device.
-    known = {x for name, x in named.items() if name.endswith(("running_mean", "running_var"))}
+    known = {x for name, x in named.items() if name.endswith(STATISTICS)}
     floating = [x for x in tensors if elements(x).is_floating_point() and x not in known]
     masks = dict(zip(floating, to_host(list(map(is_mask, floating))), strict=True))
     return [x in known or is_sharded(x) or not masks.get(x, True) for x in tensors]

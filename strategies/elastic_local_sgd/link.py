@@ -137,6 +137,10 @@ class Link:
         result = self._all_to_all(combined.expand(packed.shape))
         return PendingPacked(step=step, purpose=purpose, result=result)
 
+    def reduce_rows(self, *args: Any) -> Tensor:
+        """Run :meth:`start_packed`, and return its result."""
+        return self.wait_packed(self.start_packed(*args))
+
     def wait_packed(self, pending: PendingPacked) -> Tensor:
         """Return the rows that all ranks have combined."""
         assert pending.result is not None

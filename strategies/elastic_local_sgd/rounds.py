@@ -9,6 +9,7 @@ from itertools import compress
 from typing import TYPE_CHECKING, Any
 
 import torch
+from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor, nn
 
 from lightning_sgd._tensors.devices import to_host
@@ -16,6 +17,7 @@ from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, elements, real
 from lightning_sgd.functional.distributed.outer_optimizer import fragment_of
 from lightning_sgd.strategies._averaging.mean_model import BufferPolicy, MeanModel
+from lightning_sgd.strategies._averaging.round_means import average_narrow, packed_buckets
 from lightning_sgd.strategies._averaging.rounds import Rounds, RoundSettings
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import checksums
@@ -56,6 +58,7 @@ class CommittedModel(MeanModel):
         self.round, self.num_fragments = self.rounds[0], settings.num_fragments
         assert self.round.origin is not None
         self.origin = self.round.origin
+        self.blends.remedy = 'Pass `buffers="local"` to let each replica keep its own.'
         self.committed_buffers: dict[str, Tensor] = {}
         buffers = self._averaged_buffers()
         self._initial_buffers = dict(zip(buffers, checksums(list(buffers.values())), strict=True))
@@ -103,6 +106,13 @@ class CommittedModel(MeanModel):
         named = self._averaged_buffers() if has_buffers else {}
         sums = self.checksums(list(named.values())) if named else []
         means = self._mean_of(self._differing(list(named.values()), sums))
+        compression = self.rounds.settings.compression if self.link.num_ranks > 1 else None
+        if not self._has_warned and (large := self._periods(list(means), compression)):
+            self._has_warned = True
+            rank_zero_warn(
+                f"Buffers such as `{min(self._names([*large]))}` take more bytes than the compressed weights. Every "
+                f"round sends them, because validation uses the last one. {self.blends.remedy}"
+            )
 
         def commit() -> None:
             commit_weights()
@@ -110,7 +120,9 @@ class CommittedModel(MeanModel):
                 self.round.meter.discard()  # its displacement is not part of the mean
             if self.num_fragments == 1:
                 self.replica.share()
+            self.blends.sample(means if self.link.rank in self.link.contributors else ())
             copy_all_(list(map(elements, means)), list(means.values()))
+            self.blends.compare(self._parameters)
             # Only those that training changes: constant ones, such as attention masks, may be large.
             for (name, buffer), checksum in zip(named.items(), sums, strict=True):
                 has_changed = buffer in means or checksum != self._initial_buffers.get(name)
@@ -157,13 +169,17 @@ class CommittedModel(MeanModel):
         )
 
     def _mean_of(self, tensors: Sequence[Tensor]) -> dict[Tensor, Tensor]:
-        """Average tensors over all ranks, in float64; integers and masks are those of the first replica."""
+        """Average tensors over all ranks; integers and masks are those of the first replica."""
         is_contributor = self.link.rank in self.link.contributors
         mine = [x and is_contributor for x in have_means(tensors, self._named_buffers())]
         flags = self.link.largest(mine) if tensors else []
         discrete = [x for x, has_mean in zip(tensors, flags, strict=True) if not has_mean]
         means = {x: self.link.first_of(x, Purpose.ROUND, self._step) for x in discrete}
-        tensors = list(compress(tensors, flags))
+        large = {x: elements(x).detach().clone() for x in self._large([*compress(tensors, flags)])}
+        for flat, dtype in packed_buckets([], list(large.values())):
+            average_narrow(flat, dtype, self.link.inside, self.link, Purpose.ROUND, self._step)
+            flat.unpack()
+        tensors = [x for x in compress(tensors, flags) if x not in large]
         for sharded in (False, True):
             flat = FlatBuffers([x for x in tensors if is_sharded(x) == sharded], exact=True)
             flat.pack()
@@ -171,7 +187,7 @@ class CommittedModel(MeanModel):
                 self.link.inside.all_reduce_mean(flat, Purpose.ROUND, self._step)
             self.link.all_reduce_mean(flat, Purpose.ROUND, self._step)
             means.update(zip(flat.tensors, flat.views, strict=True))
-        return means
+        return means | large
 
     # The common model.
 

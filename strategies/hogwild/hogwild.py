@@ -201,8 +201,9 @@ class HogwildStrategy(EqualReplicasStrategy):
         self._replicas = [SmallReplica(i, optimizer) for i, optimizer in enumerate(self.optimizers)]
         self._filters = torch.Generator().manual_seed(torch.initial_seed() + self.global_rank)
         super().begin()
-        if self.share_buffers and self.common_model is not None:
-            self.common_model.adopts_buffers = False  # the shared memory cannot grow
+        if self.common_model is not None:
+            self.common_model.adopts_buffers = not self.share_buffers  # shared memory cannot grow
+            self.common_model.blends.remedy = "Pass `share_buffers=True` to keep a single copy."
 
     def take_over(self, replica: OptimizerParameters) -> None:
         """Watch the first steps of an optimizer for master weights, and for updates that it sends to other ranks."""

@@ -249,7 +249,8 @@ class Wire(Callback):
         self.patch.setattr(dist, "all_to_all_single", rows)
         for name in ("all_reduce", "all_gather", "broadcast", "barrier"):
             self.patch.delattr(dist, name)
-        self.patch.delattr(replica_groups, "all_gather_single")
+        for name in ("all_gather_single", "all_reduce_packed"):
+            self.patch.delattr(replica_groups, name)
 
     def on_train_batch_end(self, trainer, *_):
         if trainer.global_step == 1:

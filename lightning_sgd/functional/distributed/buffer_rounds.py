@@ -1,0 +1,32 @@
+"""How often rounds combine a module's buffers, and when their mean is of no use."""
+
+import math
+from collections.abc import Mapping
+from itertools import accumulate
+
+from torch import Tensor
+
+STATISTICS = "running_mean", "running_var"
+"""How the names of normalization statistics end. They are in every round, in float64."""
+SMALL_BYTES = 4096
+"""If all other buffers together are no larger, they share the message of the statistics."""
+
+
+def buffer_periods(sizes: Mapping[str, float], limit: float) -> dict[str, int]:
+    """Return the rounds from one exchange of each layer to the next, for at most ``limit`` bytes per round on average.
+
+    Example:
+        >>> buffer_periods({"average": 160_000, "center": 2000}, limit=10_000)
+        {'center': 1, 'average': 20}
+    """
+    limit, names = max(limit, SMALL_BYTES), sorted(sizes, key=sizes.__getitem__)
+    totals = list(accumulate((sizes[name] for name in names), initial=0.0))
+    small = max(total for total in totals if total <= limit / 2)
+    period = math.ceil((totals[-1] - small) / (limit - small))
+    return {name: 1 if x <= small else period for name, x in zip(names, totals[1:], strict=True)}
+
+
+def is_blend(own: Tensor, mean: Tensor) -> bool:
+    """Tell whether the mean is much shorter where it differs; n unrelated vectors keep 1/n of their squared norm."""
+    differs = own != mean
+    return bool(differs.sum() >= 64 and mean[differs].norm() ** 2 < 0.7 * own[differs].norm() ** 2)
