@@ -189,8 +189,9 @@ netlab: $(VENV)/.dev ## Compare strategies on hosts with slow links, in network 
 	$(BIN)/python -m benchmarks.netlab
 	$(BIN)/python -m benchmarks.netlab.model
 
-netlab-advice: $(VENV)/.dev ## Follow CommunicationMonitor's advice on 2 hosts at three rates (Linux, root), 15 minutes
+netlab-advice: $(VENV)/.dev ## Follow CommunicationMonitor's advice on 2 hosts at three rates (Linux, root), 20 minutes
 	$(BIN)/python -m benchmarks.netlab.advice
+	$(BIN)/python -m benchmarks.netlab.advice.payloads
 
 netlab-text: $(VENV)/.dev ## Measure distilgpt2's time to DDP's loss on 2 hosts with slow links (Linux, root), half an hour
 	$(BIN)/lightning-sgd study benchmarks/studies/distilgpt2_schedules.yaml

@@ -96,9 +96,7 @@ def _after_ddp(plan: Plan, times: StepTimes) -> str:
     run = plan.training
     broadcast = min(run.broadcast_seconds(run.buffer_bytes), times.waiting)
     if not run.changing_bytes and broadcast > max(times.waiting / 2, WORTH_IT * times.seconds):
-        return action(
-            " DDP sends constant buffers: set `broadcast_buffers=False`, and measure again."
-        )
+        return action(" Buffers cause most of it: measure again with `broadcast_buffers=False`.")
     if not run.can_average and times.waiting > WORTH_IT * times.seconds:
         return action(" Keep DDP: replicas of several ranks do not support sparse gradients.")
     if not plan.is_exact:

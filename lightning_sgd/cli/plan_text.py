@@ -151,6 +151,8 @@ def list_warnings(plan: Plan) -> Iterator[str]:
     run = plan.training
     if not plan.fits:
         yield f"even sharded over all ranks, model and state exceed {USABLE_MEMORY:.0%} of --gpu-memory. Use more GPUs."
+    if not run.can_average and run.num_nodes > 1:
+        yield "only DDP was considered, because replicas of several ranks do not support sparse gradients."
     if plan.is_exact:
         return
     if run.num_nodes > MAX_REPLICAS:

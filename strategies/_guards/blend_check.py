@@ -54,4 +54,5 @@ def _follows(buffer: Tensor, param: Tensor) -> bool:
     """Tell a moving average of weights that began at zero, whose first steps are mostly noise."""
     if not param.requires_grad or is_sharded(param) or elements(param).shape != buffer.shape:
         return False
-    return bool(torch.cosine_similarity(*to_host([_sample(buffer), _sample(param)]), 0, 0) > 0.3)
+    x, y = to_host([_sample(buffer), _sample(param)])
+    return bool(x @ y > 0.3 * x.norm() * y.norm())

@@ -10,6 +10,7 @@ import re
 import signal
 import sys
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -37,7 +38,7 @@ HEADER = (
 )
 
 
-def fit(network: Network, num_steps: int, *lines: str) -> Run:
+def fit(network: Network, num_steps: int, *lines: str, more: Sequence[str] = ()) -> Run:
     """Train with these lines in the ``trainer`` section, and return the result and what was printed."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
@@ -45,7 +46,7 @@ def fit(network: Network, num_steps: int, *lines: str) -> Run:
         own = f"num_nodes: {NUM_HOSTS}", f"max_steps: {num_steps}", f"default_root_dir: {name}"
         config = folder / "run.yaml"
         config.write_text("\n  ".join(["trainer:", *fixed, *own, *lines]), encoding="utf-8")
-        options, worker = ["fit", f"--config={config}"], f"{__package__}.worker"
+        options, worker = ["fit", f"--config={config}", *more], f"{__package__}.worker"
         nodes = [node_command(network, index, options, worker) for index in range(NUM_HOSTS)]
         run_nodes(nodes, folder, 1800)
         run: Run = json.loads((folder / "result.json").read_text(encoding="utf-8"))

@@ -21,26 +21,44 @@ SKIPPED = 8
 class Recurrent(LightningModule):
     """Two GRU layers that predict the next byte. Writes ``result.json`` to the Trainer's root folder."""
 
-    def __init__(self, width: int = 256, lr: float = 0.005) -> None:
+    def __init__(
+        self,
+        width: int = 256,
+        lr: float = 0.005,
+        has_average: bool = False,
+        has_bigrams: bool = False,
+    ) -> None:
         super().__init__()
         self.embed, self.head = nn.Embedding(256, width), nn.Linear(width, 256)
         self.gru, self.lr = nn.GRU(width, width, 2, batch_first=True), lr
         self.times: list[float] = []
+        self.bigrams = nn.Embedding(256**2, width, sparse=True) if has_bigrams else None
+        for index, param in enumerate(self.parameters() if has_average else ()):
+            self.register_buffer(f"average{index}", param.detach().clone())
 
     def training_step(self, batch: tuple[Tensor, Tensor]) -> Tensor:
         """Return the cross-entropy."""
-        logits = self.head(self.gru(self.embed(batch[0]))[0])
+        inputs = self.embed(text := batch[0])
+        if self.bigrams is not None:
+            inputs = inputs + self.bigrams(text + 256 * nn.functional.pad(text[:, :-1], (1, 0)))
+        logits = self.head(self.gru(inputs)[0])
         return nn.functional.cross_entropy(logits.flatten(0, 1), batch[1].flatten())
 
     def configure_optimizers(self) -> Any:
-        """Return AdamW and a cosine schedule over the run."""
-        optimizer = torch.optim.AdamW(self.parameters(), self.lr)
+        """Return AdamW, or Adagrad for sparse gradients, and a cosine schedule over the run."""
+        kind = torch.optim.AdamW if self.bigrams is None else torch.optim.Adagrad
+        optimizer = kind(self.parameters(), self.lr)
         schedule = WarmupCosine(optimizer, self.trainer.max_steps)
         return [optimizer], [{"scheduler": schedule, "interval": "step"}]
 
     def on_train_batch_start(self, *_: Any) -> None:
         """Read the clock."""
         self.times.append(time.perf_counter())
+
+    def on_train_batch_end(self, *_: Any) -> None:
+        """Update the moving average of the weights, if there is one."""
+        for average, param in zip(self.buffers(), self.parameters(), strict=False):
+            average.lerp_(param.detach(), 0.01)
 
     @torch.no_grad()
     def on_train_end(self) -> None:
