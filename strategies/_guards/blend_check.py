@@ -12,6 +12,9 @@ from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.functional.distributed.buffer_rounds import is_blend
 from lightning_sgd.functional.distributed.flat_buffers import elements
 
+# A running mean of centered values is noise, which only its name tells from unrelated codes.
+_AVERAGES = frozenset({"running", "moving", "mean", "average", "avg", "ema"})
+
 
 class BlendCheck:
     """Samples each matrix on rank 0 at its 1st, 2nd, 4th, … average, until it has warned."""
@@ -27,8 +30,7 @@ class BlendCheck:
         """Note this rank's values, before they are averaged."""
         wanted = {x for x in buffers if x.is_floating_point() and x.squeeze().ndim > 1}
         for name, x in self._buffers().items() if wanted and not self._is_done else ():
-            # The running mean of centered values is noise, which averaging is meant to shorten.
-            if x in wanted and "mean" not in name.rpartition(".")[2]:
+            if x in wanted and _AVERAGES.isdisjoint(name.rpartition(".")[2].split("_")):
                 self._counts[name] += 1
                 if self._counts[name].bit_count() == 1:
                     self._own[name] = _sample(x)

@@ -108,8 +108,35 @@ class Model(LightningModule):
         return torch.optim.Adam([self.net.weight])
 
 
+class Averaged(Model):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("average", torch.zeros(500, 500))
+        self.register_buffer("constant", torch.ones(500))
+        self.register_buffer("running_mean", torch.zeros(100))
+
+    def on_train_batch_end(self, *_):
+        self.average.lerp_(self.net.weight.detach(), 0.1)
+        self.running_mean += 0.1
+
+
+class Sparse(Model):
+    def __init__(self):
+        super().__init__()
+        self.net.requires_grad_(False)
+        self.table = torch.nn.Embedding(1000, 254, sparse=True)  # 1,024 bytes with an index
+
+    def training_step(self, batch, batch_idx):
+        rows = torch.tensor([0, 0, 1 + batch_idx]) + 100 * self.global_rank
+        return super().training_step(batch) + self.table(rows).sum()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD([self.table.weight])
+
+
 def fit(folder, rank, rate=SLOW, ddp_waiting=0.2, devices=1, num_nodes=2, monitor=True, **settings):
     """Return the closing messages as they are printed."""
+    model = settings.pop("model", Model)
     (clock := Clock(rate, ddp_waiting, devices if num_nodes > 1 else 1)).install()
     said, listener = [], logging.Handler()
     listener.emit = lambda record: said.append(record.getMessage())
@@ -127,7 +154,7 @@ def fit(folder, rank, rate=SLOW, ddp_waiting=0.2, devices=1, num_nodes=2, monito
             callbacks=[clock, *monitors, ModelCheckpoint(every_n_train_steps=7)],
             enable_checkpointing=True,
             logger=CSVLogger(folder),
-        ).fit(Model(), loader, loader)
+        ).fit(model(), loader, loader)
     return [message for message in said if re.match(r"\w+: .*(of it|others) waiting", message)]
 
 
@@ -193,9 +220,14 @@ def test_a_straggler_is_named_in_place_of_a_strategy(run, monkeypatch):
     assert "strategy:" not in message
 
 
-def test_accumulated_batches_make_one_step(run, plan):
-    assert "500 ms per step, 40% of it" in run(accumulate_grad_batches=3)[0]
-    expect_given(plan(), accumulated=3, step_time=COMPUTE, samples=360)
+def test_accumulated_batches_make_one_step_and_sparse_gradients_keep_ddp(run, plan):
+    [message] = run(accumulate_grad_batches=3, model=Sparse)
+    assert re.search(r"500 ms per step, 40% of it waiting.\s+Keep DDP", message)
+    sparse = {"parameters": 254_000, "sparse_parameters": 254_000, "sparse_bytes": 4 * 1024}
+    sparse["frozen_parameters"] = 250_500
+    expect_given(found := plan(), accumulated=3, step_time=COMPUTE, samples=360, **sparse)
+    assert found["strategy"] == "ddp"
+    assert found["traffic_bytes_per_node_and_step"] == pytest.approx(4096, abs=1)
 
 
 @pytest.mark.parametrize(
@@ -214,11 +246,13 @@ def test_no_strategy_is_advised_unless_it_would_help(run, settings, said):
 
 
 def test_the_line_for_nodes_of_two_ranks_trains(run, plan):
+    run = partial(run, model=Averaged)
     line = run(4, devices=2, rate=4e6, ddp_waiting=3.0)[0].splitlines()[1]
     links = {"bandwidth": 4e6, "latency": LATENCY, "intra_node_bandwidth": INSIDE}
+    links |= {"buffer_bytes": 1_002_400, "changing_bytes": 1e6, "statistics_bytes": 400}
     expect_given(plan(), ranks=4, gpus_per_node=2, **links)
     arguments = yaml.safe_load(line)["strategy"]["init_args"]
-    assert arguments["ranks_per_replica"] == "node"
+    assert (arguments["ranks_per_replica"], arguments["buffers"]) == ("node", "rank0")
     run(4, devices=2, rate=4e6, strategy=lightning_sgd.OverlapLocalSGDStrategy(**arguments))
     expect_given(plan(), ranks=4, gpus_per_node=2, **links)
 

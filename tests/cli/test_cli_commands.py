@@ -179,6 +179,8 @@ def test_a_card_is_shown_by_any_name_of_its_method(output, name):
         ("communicationmonitor", "CommunicationMonitor"),
         ("RandomStates", "Checkpoints"),
         ("param_groups", "Parameter groups"),
+        ("int2", "Clusters"),
+        ("preemption", "Signals and preemption"),
         ("Krum", "Robust aggregation"),
         ("PrioritySampling", "Prioritized SGD"),
     ],

@@ -17,6 +17,11 @@ from support.training import Regression
 
 import lightning_sgd
 from lightning_sgd._planning import round_costs
+from lightning_sgd._planning.plans import Training, choose_plan, measured_inputs, with_rounds
+from lightning_sgd.callbacks.communication_monitor.advice import _after_ddp
+from lightning_sgd.cli.plan_text import to_yaml
+from lightning_sgd.strategies._core.payload import Payload
+from lightning_sgd.strategies._core.step_clock import StepTimes
 
 # A megabyte on links of a megabyte per second: an average of 4 ranks takes 6 messages of 1 ms and 1.5 s, and every step
 # 0.1 s of computation for 10 samples on each rank.
@@ -224,6 +229,7 @@ def test_a_run_of_an_earlier_release_tells_all_but_the_samples(planned, tmp_path
     known |= {"gpus_per_node": 1, "gpu_memory": None, "intra_node_bandwidth": 2e11}
     known |= {"compression": "auto", "device": "cpu", "element_size": 4}
     known |= {"needs_sharding": False, "ddp_waiting": None}
+    known |= dict.fromkeys(Payload(torch.nn.Module()).describe(1), 0)
     assert given == {"samples": 4_000_000, "latency": 0.001, "frozen_parameters": 7, **known}
     assert planned(run, "--samples", "4M", "--ranks", "64")["given"]["ranks"] == 64
     logged |= {"critical_batch_size/low": 200, "critical_batch_size/high": "inf"}
@@ -390,3 +396,46 @@ def test_the_table_fits_into_a_narrow_terminal(command, capsys, monkeypatch):
 )
 def test_what_is_missing_or_wrong_is_named(complaint, words, said):
     assert said in complaint("plan", *words.split())
+
+
+def plans_of(**measured):
+    """Of 1,024,000 bytes, or 66,000 in int2, on two nodes with 1 MB/s."""
+    run = {"parameters": 256_000, "ranks": 2, "nodes": 2, "bandwidth": 8e6, "step_time": 0.1}
+    inputs = measured_inputs(run | {"latency": 1e-11} | measured)
+    return choose_plan(Training(samples=1, batch_size=1, **inputs), 2)
+
+
+def test_buffers_and_sparse_gradients_by_hand():
+    ddp = plans_of(buffer_bytes=700_000, changing_bytes=640_000, statistics_bytes=500)[1]
+    assert (ddp.step, ddp.traffic) == pytest.approx((0.1 + 1.024 + 0.7, 1_024_000 + 350_000))
+    for compression, weights, buffers in ("int2", 66_000, 65_000), (None, 1_024_000, 641_000):
+        plan = with_rounds(ddp, "local_sgd", 4, compression)
+        assert plan.choice.waiting == pytest.approx((weights + buffers) / 4e6)
+        assert plan.traffic == (weights + buffers / 2) / 4
+    assert with_rounds(ddp, "overlap_local_sgd", 4, "int2").traffic == 66_000 / 4
+    plan, ddp = plans_of(ranks=4, nodes=4, sparse_parameters=255_000, sparse_bytes=2000)
+    assert plan is ddp
+    assert ddp.step == pytest.approx(0.1 + (1.5 * 4000 + 3 * 2000) / 1e6)
+
+
+@pytest.mark.parametrize(
+    ("measured", "said"),
+    [
+        ({"buffer_bytes": 9, "changing_bytes": 9}, "buffers: rank0"),
+        ({"changing_bytes": 9}, "buffers: local"),
+        ({"buffer_bytes": 9, "statistics_bytes": 9}, "^(?!.*buffers).*strategy:"),
+        ({"buffer_bytes": 2e6}, "broadcast_buffers=False"),
+        ({"sparse_parameters": 9, "ranks": 4}, "Keep DDP: .* sparse gradients"),
+    ],
+)
+def test_the_advice_follows_the_buffers_and_gradients(measured, said):
+    plan, ddp = plans_of(**measured)
+    assert re.search(said, _after_ddp(plan, StepTimes(ddp.step, ddp.choice.waiting, 0.1, 0)))
+
+
+@pytest.mark.parametrize("layer", [torch.nn.SyncBatchNorm, torch.nn.BatchNorm1d])
+def test_the_advice_removes_sync_batchnorm(layer):
+    plan, ddp = plans_of(**Payload(layer(3)).describe(1))
+    is_synced = layer is torch.nn.SyncBatchNorm
+    assert ("remove `sync_batchnorm`" in _after_ddp(plan, StepTimes(1, 0.9, 0.1, 0))) == is_synced
+    assert ("sync_batchnorm: false" in to_yaml(plan, ddp)) == is_synced

@@ -139,7 +139,6 @@ def test_settings_are_checked(settings, message):
         ({"num_byzantine": 1}, {}, "less than half of 2 ranks, got 1. Use at least 3 workers"),
         ({"aggregator": "bulyan", "num_byzantine": 1}, {"devices": 4}, "for Bulyan"),
         ({"workers": "micro_batch"}, {}, "with several ranks use 'both'"),
-        ({}, {"sync_batchnorm": True}, "use GroupNorm"),
         ({"attack": SignFlip(), "byzantine_ranks": [2]}, {}, "Expected `byzantine_ranks` to be below 2"),
         ({"attack": MinMax(), "byzantine_ranks": [1]}, {}, "Try it with micro-batches as workers"),
     ],

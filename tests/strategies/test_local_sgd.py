@@ -429,12 +429,6 @@ def test_settings_out_of_range_are_refused(settings, message):
 
 
 @pytest.mark.ranks
-def test_synchronised_batch_norm_is_refused(tmp_path):
-    with pytest.raises(Exception, match=r"Expected `sync_batchnorm` to be False with LocalSGD"):
-        Run(tmp_path, local_sgd(), Normalised(), sync_batchnorm=True)
-
-
-@pytest.mark.ranks
 def test_wrapped_modules_are_refused(tmp_path):
     class FullyShardedDataParallel(torch.nn.Linear):
         pass

@@ -116,3 +116,10 @@ def test_only_normalized_steps_are_scaled_and_not_their_decay():
 def test_an_optimizer_that_cannot_be_scaled_warns(make, reason):
     with pytest.warns(UserWarning, match=f"no effect on {make.__name__}, because .*{reason}"):
         assert ScaledStep(make(weights())).describe() == f"not compensated for {make.__name__}"
+
+
+def test_an_optimizer_without_a_learning_rate_is_told_to_set_one():
+    adafactor = pytest.importorskip("transformers.optimization").Adafactor
+    with pytest.warns(UserWarning, match="because its `lr` is None. Set it, .*relative_step=False"):
+        assert not ScaledStep(adafactor(weights())).normalizes()
+    assert ScaledStep(adafactor(weights(), lr=1e-3, relative_step=False)).normalizes()

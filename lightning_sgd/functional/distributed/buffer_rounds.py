@@ -28,5 +28,5 @@ def buffer_periods(sizes: Mapping[str, float], limit: float) -> dict[str, int]:
 
 def is_blend(own: Tensor, mean: Tensor) -> bool:
     """Tell whether the mean is much shorter where it differs; n unrelated vectors keep 1/n of their squared norm."""
-    differs = own != mean
+    differs = (own != mean) & (mean < 0).any()  # counts and variances do not cancel
     return bool(differs.sum() >= 64 and mean[differs].norm() ** 2 < 0.7 * own[differs].norm() ** 2)

@@ -167,6 +167,7 @@ def test_a_replica_with_nan_is_left_out_and_recovers(job, step):
     assert "its weights are not finite" in results[1]["events"][3]["text"]
 
 
+@pytest.mark.filterwarnings("always:Averaging blends", "always:Buffers such as")
 def test_nan_in_one_ranks_buffer_is_found_and_an_infinite_mask_is_not(job):
     class Masked(Net):
         def __init__(self):
@@ -175,6 +176,12 @@ def test_nan_in_one_ranks_buffer_is_found_and_an_infinite_mask_is_not(job):
             self.register_buffer(
                 "quantized", torch.ones(2).to(torch.float8_e4m3fn), persistent=False
             )
+            self.register_buffer("codes", torch.zeros(300, 9, dtype=torch.bfloat16))
+
+        def on_train_batch_start(self, *_):
+            self.codes.copy_(codes[self.trainer.strategy.replica_id, self.global_rank])
+
+    codes = torch.randint(-8, 9, (2, 2, 300, 9)).bfloat16()
 
     def poison_buffer(trainer):
         if trainer.global_rank == 1:
@@ -188,6 +195,9 @@ def test_nan_in_one_ranks_buffer_is_found_and_an_infinite_mask_is_not(job):
     assert_identical(*results)
     assert replicas[0].output.count("was lost") == 1
     assert "step 4: Replica 1 was lost: its weights are not finite" in replicas[0].output
+    assert torch.equal(results[0]["weights"]["codes"], codes.mean((0, 1)))
+    for said in "such as `codes` take more bytes", "in the buffers `codes`":
+        assert replicas[0].output.count(said) == 1
 
 
 @pytest.mark.filterwarnings("default:The weights of replica . are not finite")

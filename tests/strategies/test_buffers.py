@@ -1,0 +1,361 @@
+"""Large buffers, codebooks, sparse gradients and settings written for DDP. All runs on four ranks share one launch."""
+
+import inspect
+import random
+import re
+import warnings
+from datetime import timedelta
+from functools import partial
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from lightning.pytorch import LightningModule
+from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.strategies import DDPStrategy
+from omegaconf import OmegaConf
+from support.once import once
+from support.processes import run_ranks
+from support.sharding import torchrun
+from support.training import trainer
+from torch import nn
+
+import lightning_sgd
+from lightning_sgd import ByzantineStrategy, HogwildStrategy, LocalSGDStrategy, ShardedStepStrategy
+from lightning_sgd.catalogue import plugins
+from lightning_sgd.cli import main
+from lightning_sgd.functional.distributed.buffer_rounds import buffer_periods
+from lightning_sgd.strategies._averaging import parameter_averaging
+from lightning_sgd.strategies._comm import replica_groups
+from lightning_sgd.strategies._stopping import preemption
+
+STRATEGIES = [getattr(lightning_sgd, plugin.name) for plugin in plugins("strategy")]
+DTYPES = torch.float32, torch.bfloat16, torch.float8_e4m3fn, torch.complex64
+local = partial(LocalSGDStrategy, period=2)
+int2 = partial(local, compression="int2")
+RARE = {
+    "average": int2,
+    "rank0": partial(int2, buffers="rank0"),
+    "nodes": partial(int2, ranks_per_replica=2, fragments=2),
+}
+BLENDING = {
+    "local": (local, 'buffers="rank0"'),
+    "overlap": (lightning_sgd.OverlapLocalSGDStrategy, 'buffers="rank0"'),
+    "sharded": (ShardedStepStrategy, 'buffers="rank0"'),
+    "hogwild": (HogwildStrategy, "share_buffers"),
+}
+
+
+def noise(rank, step, *shape):
+    return torch.randn(shape, generator=torch.Generator().manual_seed(100 * rank + step))
+
+
+class Plain(LightningModule):
+    """A round in int2 takes 256 blocks of 66 bytes."""
+
+    def __init__(self, **buffers):
+        super().__init__()
+        torch.manual_seed(0)
+        self.net, self.seen = nn.Linear(256, 256, bias=False), {}
+        for name, buffer in buffers.items():
+            self.register_buffer(name, buffer)
+
+    def training_step(self, _):
+        draw = partial(noise, self.global_rank, self.global_step)
+        return self.net(draw(8, 256)).square().mean() + (self.more(draw) or 0)
+
+    def more(self, draw):
+        pass
+
+    def on_train_batch_end(self, *_):
+        self.seen[self.global_step] = {k: x.clone() for k, x in self.named_buffers()}
+
+    def validation_step(self, _):
+        self.seen[-self.global_step] = {k: x.clone() for k, x in self.named_buffers()}
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.01)
+
+
+class Large(Plain):
+    """Its 48 kB take the bytes of three rounds. ``early`` would make that six, but differs only at first."""
+
+    def __init__(self):
+        super().__init__(sums=torch.zeros(12_000), counts=torch.zeros(3), early=torch.zeros(12_000))
+        self.norm, self.head = nn.BatchNorm1d(4096, affine=False), nn.Module()
+        self.head.register_buffer("center", torch.zeros(5))
+
+    def more(self, draw):
+        self.early.fill_(0.5 * self.global_rank * (self.global_step < 2))
+        self.norm.running_mean += draw(4096)
+        for buffer in self.sums, self.counts, self.head.center:
+            buffer += draw(len(buffer))
+
+
+def by_hand(size, steps, last, combine):
+    """The buffer of each rank after a step, if it is combined every so many steps."""
+    values = torch.zeros(4, size)
+    for step in range(last):
+        values += torch.stack([noise(rank, step, size) for rank in range(4)])
+        if (step + 1) % steps == 0:
+            values[:] = combine(values).clone()
+    return values
+
+
+def half_equal(rank, dtype):
+    return torch.cat([noise(rank, 0, 5000), noise(9, 0, 5001)]).to(dtype)
+
+
+class Typed(Plain):
+    def __init__(self):
+        super().__init__(**{f"x{i}": half_equal(0, x) for i, x in enumerate(DTYPES)})
+
+    def more(self, draw):
+        for buffer in self.buffers():
+            buffer.copy_(half_equal(self.global_rank, buffer.dtype))
+
+
+class Poisoned(Typed):
+    def more(self, draw):
+        self.x1[-1] = torch.nan if self.global_rank == 2 else 2
+
+
+class Queue(Plain):
+    """A round overwrites only 2% of its rows."""
+
+    def __init__(self):
+        super().__init__(keys=noise(9, 0, 800, 16))
+
+    def more(self, draw):
+        self.keys[8 * self.global_step :][:8] = draw(8, 16)
+
+
+class Ordinary(Plain):
+    """Running statistics and moving averages, even of pure noise."""
+
+    def __init__(self):
+        shapes = {"of_zeros": (16, 16), "center": (1, 256), "running_image": (3, 8, 8)}
+        shapes |= dict.fromkeys(["prototypes", "usage", "peak", "squares"], (10, 32))
+        zeros = {name: torch.zeros(shape) for name, shape in shapes.items()}
+        super().__init__(shadow=torch.zeros(256, 256), covariance=torch.eye(32), **zeros)
+        self.zeros = nn.Parameter(torch.zeros(16, 16))
+        self.layers = nn.Sequential(
+            nn.utils.parametrizations.spectral_norm(nn.Conv1d(8, 128, 1, bias=False)),
+            nn.BatchNorm1d(128),
+            nn.InstanceNorm1d(128, track_running_stats=True),
+        )
+
+    def more(self, draw):
+        x = draw(10, 32)
+        values = {"shadow": self.net.weight, "of_zeros": self.zeros, "center": draw(1, 256)}
+        values |= {"running_image": draw(3, 8, 8), "prototypes": x + 2 * noise(9, 0, 10, 32)}
+        values |= {"covariance": x.T @ x / 10, "squares": x**2}
+        for name, value in values.items():
+            self.get_buffer(name).lerp_(value.detach(), 0.1)
+        self.usage += x > 1
+        self.peak = self.peak.maximum(x.abs())
+        return self.layers(draw(4, 8, 4)).abs().mean() + (self.zeros * draw(16, 16)).sum()
+
+
+class Sparse(Plain):
+    def __init__(self):
+        super().__init__(constant=torch.ones(100_000))
+        self.table = nn.EmbeddingBag(2000, 254, sparse=True)
+
+    def more(self, draw):
+        return self.table(torch.arange(200)[None] // 2 + 100 * self.global_rank).sum()
+
+
+def fit(folder, strategy, module, max_steps=10, ckpt_path=None, **settings):
+    strategy, module, error = strategy(), module(), ""
+    run = trainer(
+        folder,
+        devices=4,
+        strategy=strategy,
+        max_steps=max_steps,
+        max_epochs=-1,
+        **{"num_sanity_val_steps": 0, "limit_val_batches": 0} | settings,
+    )
+    with warnings.catch_warnings(record=True) as said:
+        warnings.simplefilter("always")
+        try:
+            run.fit(module, range(4), range(1), ckpt_path=ckpt_path)
+        except (ValueError, FloatingPointError) as failure:
+            error = str(failure)
+    assert not any(x._post_accumulate_grad_hooks for x in module.parameters())
+    found = {"seen": module.seen, "final": dict(module.named_buffers()), "error": error}
+    if not error and hasattr(strategy, "traffic"):
+        found |= {"bytes": strategy.traffic.num_bytes, "end": str(strategy._conclusion())}
+    return found | {"said": [str(x.message) for x in said]}
+
+
+def work(folder, rank):
+    run, found = partial(fit, folder), {}
+    with torchrun(rank, 4), mock.patch.object(preemption, "report_failure"):
+        for name, strategy in RARE.items():
+            saver = ModelCheckpoint(folder / name, "{step}", save_top_k=-1)
+            hooks = {"callbacks": [saver], "enable_checkpointing": True, "limit_val_batches": 1}
+            found[name] = run(strategy, Large, **hooks)
+            file = folder / name / "step=4.ckpt"
+            found[name]["saved"] = dict(torch.load(file)["state_dict"])
+            found[name, "resumed"] = run(strategy, Large, ckpt_path=file)
+        found["uncompressed"] = run(local, Large, 2)
+        found["plain"] = run(local, Plain, 2, sync_batchnorm=True)
+        with (
+            mock.patch.object(replica_groups, "BUCKET", 4096),
+            mock.patch.object(dist, "all_to_all_single", wraps=dist.all_to_all_single) as spy,
+        ):
+            found["typed"] = run(local, Typed, 2)
+            found["typed"]["wire"] = sum(call.args[1].nbytes for call in spy.call_args_list)
+        found["typed, rank0"] = run(partial(local, buffers="rank0"), Typed, 2)
+        found |= {
+            (k, "queue"): run(x, Queue, limit_val_batches=1) for k, (x, _) in BLENDING.items()
+        }
+        found["queue, rank0"] = run(partial(local, buffers="rank0"), Queue)
+        found["ordinary"] = run(local, Ordinary, 32)
+        found["sparse"] = run(local, Sparse)
+        monitor = lightning_sgd.CommunicationMonitor(save_table=False, hang_seconds=None)
+        run(DDPStrategy, Sparse, callbacks=[monitor])
+        found["sparse"]["ddp"] = monitor.ranks[rank][0]
+        with mock.patch.object(parameter_averaging, "MIN_REPLICAS", 3):
+            for period in 8, 9:
+                found[period] = run(partial(int2, period=period, lr_compensation=True), Plain, 1)
+        for strategy in LocalSGDStrategy, ByzantineStrategy:
+            found[strategy.__name__] = run(strategy, Large, sync_batchnorm=True)
+        found["converted"] = run(local, lambda: nn.SyncBatchNorm.convert_sync_batchnorm(Large()))
+        found["nan"] = run(local, Poisoned)
+    return found
+
+
+@pytest.fixture(scope="module")
+def ranks(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("buffers")
+    return once(tmp_path_factory, "buffers", lambda: run_ranks(partial(work, folder), 4, folder))
+
+
+def blends(found):
+    return [text for text in found["said"] if "blends" in text]
+
+
+@pytest.mark.ranks
+class TestOnFourRanks:
+    @pytest.mark.parametrize("name", RARE)
+    def test_large_buffers_skip_rounds_but_no_evaluation(self, ranks, name):
+        combine = (lambda x: x[0]) if name == "rank0" else (lambda x: x.mean(0))
+        steps = {"sums": 6, "counts": 6, "head.center": 2, "norm.running_mean": 2}
+        for rank, found in enumerate(each[name] for each in ranks):
+            for key, every in steps.items():
+                expected = partial(by_hand, len(found["final"][key]), every, combine=combine)
+                for step in range(1, 11):
+                    torch.testing.assert_close(found["seen"][step][key], expected(step)[rank])
+                for step, state in (
+                    (8, found["seen"][-8]),
+                    (4, found["saved"]),
+                    (10, found["final"]),
+                ):
+                    torch.testing.assert_close(state[key], combine(expected(step)))
+
+    @pytest.mark.parametrize("name", RARE)
+    def test_they_resume_exactly(self, ranks, name):
+        for found in ranks:
+            resumed, whole = found[name, "resumed"]["seen"][10], found[name]["seen"][10]
+            torch.testing.assert_close(resumed, whole, rtol=0, atol=0)
+
+    def test_an_uncompressed_round_has_all_buffers(self, ranks):
+        torch.testing.assert_close(*(x["uncompressed"]["seen"][2] for x in ranks[:2]))
+
+    def test_buffers_are_sent_in_their_dtype_and_rounded_once(self, ranks):
+        size, first = 10_001 * (4 + 2 + 1 + 8), ranks[0]
+        assert first["typed"]["wire"] == pytest.approx(size, rel=0.01)
+        for name, factor in ("typed", 1.5), ("typed, rank0", 0.75):
+            extra = first[name]["bytes"] - first["plain"]["bytes"]
+            assert extra == pytest.approx(factor * size, rel=0.01)
+        for index, dtype in enumerate(DTYPES):
+            wide = torch.complex128 if dtype.is_complex else torch.float64
+            rows = torch.stack([half_equal(rank, dtype).to(wide) for rank in range(4)])
+            for name, expected in ("typed", rows.mean(0)), ("typed, rank0", rows[0]):
+                for found in ranks:
+                    assert found[name]["final"][f"x{index}"].tolist() == expected.to(dtype).tolist()
+
+    def test_a_nan_in_a_large_buffer_names_its_rank(self, ranks):
+        assert all("from rank 2." in found["nan"]["error"] for found in ranks)
+
+    @pytest.mark.parametrize("name", BLENDING)
+    def test_a_blended_queue_warns_once(self, ranks, name):
+        (said,) = [text for found in ranks for text in blends(found[name, "queue"])]
+        assert re.search(f"`keys`.*{BLENDING[name][1]}", said)
+
+    @pytest.mark.parametrize("name", ["ordinary", "queue, rank0"])
+    def test_other_buffers_do_not(self, ranks, name):
+        assert (blends(ranks[0][name]), ranks[0][name]["error"]) == ([], "")
+
+    def test_sparse_gradients_count_as_their_distinct_rows(self, ranks):
+        # A ring of the dense layer, 100 rows with an index to each peer, and a broadcast.
+        sent = 10 * (1.5 * 4 * 256**2 + 3 * 100 * 1024 + 0.75 * 400_000)
+        assert ranks[0]["sparse"]["ddp"] == sent
+        assert f"({sent / 1e6:.3g} MB with" in ranks[0]["sparse"]["end"]
+
+    def test_a_period_beyond_the_study_warns(self, ranks):
+        said = [[x for x in ranks[0][period]["said"] if "is long" in x] for period in (8, 9)]
+        assert said[0] == []
+        assert re.search("9 is long for 4 replicas.*`period=4`", said[1][0])
+
+    def test_sync_batchnorm_is_rejected_only_with_such_layers(self, ranks):
+        assert ranks[0]["plain"]["error"] == ""
+        for name in "LocalSGDStrategy", "ByzantineStrategy":
+            assert f"False with {name}, got True. Remove it" in ranks[0][name]["error"]
+        assert "use GroupNorm" in ranks[0]["ByzantineStrategy"]["error"]
+        assert "Remove `convert_sync_batchnorm`" in ranks[0]["converted"]["error"]
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_sync_batchnorm_does_nothing_on_one_device(tmp_path):
+    run = trainer(tmp_path, strategy="sharded_step", sync_batchnorm=True)
+    run.fit(module := Ordinary(), range(2))
+    assert (type(module.layers[1]), run.global_step) == (nn.BatchNorm1d, 4)
+
+
+def test_buffers_take_no_more_bytes_than_the_limit():
+    draw = random.Random(0)
+    for _ in range(200):
+        sizes = {str(i): int(10 ** draw.uniform(0, 6)) for i in range(draw.randint(1, 9))}
+        periods = buffer_periods(sizes, 50_000)
+        assert sum(size / periods[name] for name, size in sizes.items()) <= 50_000
+        assert (set(periods.values()) == {1}) == (sum(sizes.values()) <= 50_000)
+
+
+@pytest.mark.parametrize("strategy", STRATEGIES)
+def test_every_argument_of_ddp_gets_a_remedy(strategy):
+    classes = DDPStrategy, nn.parallel.DistributedDataParallel, strategy
+    of_lightning, of_torch, own = (inspect.signature(x).parameters for x in classes)
+    assert not {"kwargs", "static_graph"} & set(own)
+    for name in {*of_lightning, *of_torch} - {*own, "kwargs"}:
+        with pytest.raises(TypeError, match=rf"no argument `{name}`\. (Remove|Set|Pass|Use) "):
+            strategy(**{name: True})
+
+
+def test_the_command_line_gives_the_remedy_too(tmp_path, capsys):
+    line = "{class_path: LocalSGDStrategy, init_args: {broadcast_buffers: false}}"
+    (file := tmp_path / "ddp.yaml").write_text(f"trainer:\n  strategy: {line}", encoding="utf-8")
+    with pytest.raises(SystemExit):
+        main(["fit", "--config", str(file)])
+    assert "`buffers='local'` replaces False" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("strategy", STRATEGIES)
+def test_a_timeout_from_omegaconf(strategy):
+    for text, seconds in ("0:10:00", 600), ("'1:00:00.5'", 3600.5), ("1 day, 0:00:00", 86400):
+        assert strategy(**OmegaConf.create(f"timeout: {text}"))._timeout == timedelta(0, seconds)
+    for text in "1:00:00", "0:00:00", "10 minutes":  # YAML reads the first as a number
+        with pytest.raises(ValueError, match=r"`timeout`.*with its quotes"):
+            strategy(**OmegaConf.create(f"timeout: {text}"))
+
+
+@pytest.mark.parametrize(
+    ("given", "hint"),
+    [("2bit", "mean 'int2'"), ("1-bit", "mean 'int1'"), ("fp16", "mean 'bf16'"), ("int3", "Omit")],
+)
+def test_a_suggested_format_has_the_given_number_of_bits(given, hint):
+    with pytest.raises(ValueError, match=hint):
+        LocalSGDStrategy(compression=given)
