@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import cycle
 
 from lightning.pytorch import Trainer
+from torch.nn import Module
 from torch.nn.parameter import is_lazy
 
 from lightning_sgd._lightning.loops import num_stepped_batches
@@ -28,7 +29,7 @@ class TrafficLog:
         self.method, self.trainer, self.is_sharded = method, trainer, is_sharded
         self.exchange = exchange = method.exchange
         self.size = exchange.inside.num_ranks if exchange and exchange.inside else 1  # of a replica
-        self._logged = Traffic()
+        self._logged, self.payload = Traffic(), Payload(Module())
         self._last_batch = -1
         self._resumed_at: list[int] = []  # steps of each optimizer before this run
         self._gradient_bytes = 0  # of all steps of this run, to compare with DDP
