@@ -19,7 +19,9 @@ _AVERAGES = frozenset({"running", "moving", "mean", "average", "avg", "ema"})
 class BlendCheck:
     """Samples each matrix on rank 0 at its 1st, 2nd, 4th, … average, until it has warned."""
 
-    remedy = 'Pass `buffers="rank0"` to rely on those of rank 0, as DDP does.'
+    remedy = (
+        'Pass `buffers="rank0"` to rely on rank 0 as DDP does, or `"local"` for per-rank state.'
+    )
 
     def __init__(self, buffers: Callable[[], Mapping[str, Tensor]]) -> None:
         self._buffers, self._counts = buffers, Counter[str]()

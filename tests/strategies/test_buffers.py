@@ -338,7 +338,7 @@ def test_every_argument_of_ddp_gets_a_remedy(strategy):
 def test_the_command_line_gives_the_remedy_too(tmp_path, capsys):
     line = "{class_path: LocalSGDStrategy, init_args: {broadcast_buffers: false}}"
     (file := tmp_path / "ddp.yaml").write_text(f"trainer:\n  strategy: {line}", encoding="utf-8")
-    with pytest.raises(SystemExit):
+    with pytest.raises(SystemExit), mock.patch("sys.argv", ["lightning-sgd"]):
         main(["fit", "--config", str(file)])
     assert "`buffers='local'` replaces False" in capsys.readouterr().err
 
