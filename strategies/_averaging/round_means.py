@@ -252,7 +252,7 @@ def packed_buckets(
 def average_narrow(
     flat: FlatBuffers, dtype: torch.dtype, inside: Any, peers: Peers, purpose: Purpose, step: int
 ) -> None:
-    """Average float64 buffers over all ranks. Replicas send ``dtype``, and unlike a ring round no partial sum."""
+    """Average float64 buffers over all ranks. Replicas send ``dtype``, but the sum is taken in float64."""
 
     def combine(rows: Tensor) -> Tensor:
         return rows.view(dtype).double().mean(dim=0).to(dtype).view(torch.uint8)
