@@ -9,7 +9,7 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.strategies import ParallelStrategy, Strategy
 
 from lightning_sgd._lightning.namespaces import is_instance
-from lightning_sgd._lightning.patches import require
+from lightning_sgd._lightning.patches import assign, require
 
 AFTER_CLOSURE_HOOK = "_after_closure"
 """Method of a precision plugin that is called with module and optimizer between the backward pass and the update."""
@@ -29,6 +29,11 @@ def requested_devices(trainer: Trainer) -> object:
 def syncs_batchnorm(strategy: Strategy) -> bool:
     """Return whether the strategy converts batch normalization, as with ``sync_batchnorm=True``."""
     return is_instance(strategy, ParallelStrategy) and require(strategy, "_layer_sync") is not None
+
+
+def keep_batchnorm(strategy: ParallelStrategy) -> None:
+    """Keep the strategy from converting batch normalization; call this before its ``setup``."""
+    assign(strategy, "_layer_sync", None)
 
 
 def is_weight_averaging(callback: object) -> bool:

@@ -21,6 +21,7 @@ from lightning_sgd._lightning.checkpoints import CheckpointPath
 from lightning_sgd._lightning.launchers import ProgressLauncher, connect_ranks
 from lightning_sgd._lightning.model_parallel import materialize
 from lightning_sgd._lightning.modules import attached_trainer
+from lightning_sgd._lightning.plugins import keep_batchnorm
 from lightning_sgd._run.checks import check_data_loader, check_folders
 from lightning_sgd._run.log import announce
 from lightning_sgd._run.preflight import preflight
@@ -245,7 +246,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
 
     def _refuse_unsupported(self) -> None:
         if self.world_size == self.num_replicas == 1:
-            self._layer_sync = None  # as Lightning ignores it on one device
+            keep_batchnorm(self)  # as Lightning does on one device
         else:
             requirements.refuse_sync_batchnorm(self, self._module, self.against_sync_batchnorm)
         requirements.refuse_unsupported(self, self._takes_shards)

@@ -506,6 +506,21 @@ def test_synchronized_batch_normalization_is_recognized():
         assert plugins.syncs_batchnorm(make_trainer(strategy="ddp", **settings).strategy)
 
 
+@pytest.mark.parametrize(
+    ("is_kept", "expected"), [(False, torch.nn.SyncBatchNorm), (True, torch.nn.BatchNorm1d)]
+)
+def test_the_conversion_of_batch_normalization_can_be_turned_off(is_kept, expected):
+    trainer, model = make_trainer(strategy="ddp", sync_batchnorm=True), BoringModel()
+    strategy, model.norm = trainer.strategy, torch.nn.BatchNorm1d(2)
+    trainer.state.fn, model.trainer = TrainerFn.FITTING, trainer
+    strategy.connect(model)
+    if is_kept:
+        plugins.keep_batchnorm(strategy)
+    with mock.patch.object(strategy, "configure_ddp"):  # which needs a process group
+        strategy.setup(trainer)
+    assert type(model.norm) is expected
+
+
 def test_a_subclass_of_ddp_has_the_timeout_and_chooses_its_launcher():
     class Own(DDPStrategy):
         def _configure_launcher(self):
