@@ -10,7 +10,7 @@ import pytest
 import torch
 from support import training
 from support.processes import run_ranks
-from support.rank_processes import run_as_torchrun
+from support.rank_processes import reserved_port, run_as_torchrun
 
 pytestmark = pytest.mark.ranks
 
@@ -46,9 +46,21 @@ def test_a_patch_in_the_test_reaches_the_ranks(run):
         assert run(lambda _: training.NUM_BATCHES) == [3, 3]
 
 
-def test_a_patch_on_a_rank_does_not_reach_the_next_run(run):
+def has_stale_store(rank):
+    """Leave a store behind on rank 0, as a leaked process group does."""
+    if rank:
+        return False
+    port = int(os.environ["MASTER_PORT"])
+    string.store = torch.distributed.TCPStore("127.0.0.1", port, is_master=True, multi_tenant=True)
+    return string.store.add("runs", 1) > 1
+
+
+def test_a_patch_or_a_store_on_a_rank_does_not_reach_the_next_run(run):
     run(lambda _: setattr(training.Regression, "forward", None))
     assert run(lambda _: callable(training.Regression.forward)) == [True, True]
+    with reserved_port() as port:
+        os.environ["MASTER_PORT"] = str(port)
+        assert [run(has_stale_store) for _ in range(2)] == [[False, False]] * 2
 
 
 def test_failures_are_reported_as_from_forks(run):

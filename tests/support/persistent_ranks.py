@@ -3,7 +3,7 @@
 A job reaches them pickled, with the environment, working directory, warning filters and RNG states that a fork would
 inherit. Whenever that could differ from a fork, :func:`call` declines and the caller forks: in a test marked ``drill``,
 while a mock is active, anything in ``WATCHED`` is patched or warnings are recorded, or if the job cannot be pickled.
-A rank that fails, or leaves a patch behind, is replaced.
+A rank that fails, or leaves a patch or its store behind, is replaced.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import io
 import os
 import random
 import signal
+import socket
 import sys
 import time
 import traceback
@@ -319,7 +320,18 @@ def call(function, num_ranks, *, end_on_error=True):
     finally:
         for _, rank in running.values():
             rank.end()
+    if _is_port_taken():  # the next run would find stale addresses in that store, and might hang
+        close()
     return dict(sorted(replies.items()))
+
+
+def _is_port_taken():
+    """Lightning leaves ``MASTER_PORT`` set, so all runs of a test use one port."""
+    try:
+        socket.create_server(("127.0.0.1", int(os.environ.get("MASTER_PORT", "0")))).close()
+    except OSError:
+        return True
+    return False
 
 
 def _hand_over(function, ranks):
