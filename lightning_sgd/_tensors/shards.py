@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
+from weakref import ref
 
 import torch
 from torch import Tensor, nn
@@ -36,17 +37,18 @@ class SliceOf(NamedTuple):
 
     Attributes:
         shape: Shape of the full tensor.
-        ranks: Sums per-shard results across ranks.
+        ranks: Sums per-shard results across ranks. It holds the optimizer, so a strong reference would keep that alive
+            in every ``WeakKeyDictionary`` that maps it to its parameters.
     """
 
     shape: torch.Size
-    ranks: AddsUp
+    ranks: ref[AddsUp]
 
 
 def declare_slice(tensor: Tensor, shape: torch.Size, ranks: AddsUp) -> None:
     """Mark a tensor as a shard, so that optimizers reduce their norms and sums over the full tensor."""
     # An attribute, because operations of a subclass would cost more than a small step.
-    tensor._slice_of = SliceOf(shape, ranks)  # type: ignore[attr-defined]
+    tensor._slice_of = SliceOf(shape, ref(ranks))  # type: ignore[attr-defined]
 
 
 def slice_of(tensor: Tensor) -> SliceOf | None:

@@ -172,7 +172,9 @@ def is_any_cut(params: Sequence[Tensor]) -> bool:
 def bucket_of(param: Tensor) -> AddsUp | None:
     """Return the ranks across which a parameter is sharded, or ``None`` if it is not."""
     if (whole := slice_of(param)) is not None:
-        return whole.ranks
+        ranks = whole.ranks()
+        assert ranks is not None  # only its owner gives a slice to an optimizer
+        return ranks
     if not is_sharded(param):
         return None
     sharded: Any = param

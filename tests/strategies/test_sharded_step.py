@@ -123,6 +123,13 @@ def test_between_steps_the_optimizer_has_the_parameters_of_the_module(found):
 
 
 @pytest.mark.ranks
+def test_the_optimizer_is_freed_with_the_trainer(found):
+    """Otherwise the weights, its state and the process groups would stay until the process ends."""
+    keys = [key for name in OPTIMIZERS for key in (name, (name, "resumed"))]
+    assert not [key for of_rank in found for key in keys if not of_rank[key]["is_freed"]]
+
+
+@pytest.mark.ranks
 def test_bytes_are_those_of_data_parallelism(found):
     n, sizes = len(found), (1, 3, 4 * 999, 999, 999, 1)
     # By hand: a slice of each trained parameter to each rank, in both exchanges, and five numbers for the check.

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import warnings
+import weakref
 from functools import partial
 from unittest import mock
 
@@ -213,6 +215,7 @@ def train(module, folder, resume=None, **settings):
     (after,) = torch.load(folder / "after.ckpt", weights_only=True)["optimizer_states"]
     patched = [name for name in vars(run.precision_plugin) if name.startswith("clip")]
     found = {"weights": weights(module), "patched": patched, "after": tensors_of(after)}
+    found["optimizer"] = weakref.ref(run.optimizers[0])
     return {**watching.found, **found}
 
 
@@ -223,7 +226,7 @@ def resumed(make, folder):
     (optimizer,) = saved["optimizer_states"]
     found = train(Scaled(make), folder, resume=file)
     saved = {"weights": saved["state_dict"], "optimizer": optimizer}
-    return {"weights": found["weights"], "saved": saved}
+    return {"weights": found["weights"], "optimizer": found["optimizer"], "saved": saved}
 
 
 def everything(folder, rank):
@@ -246,6 +249,9 @@ def everything(folder, rank):
         found["wide"] = run(Wide(OPTIMIZERS["SGD"]), max_steps=3)
         module = Manual(OPTIMIZERS["SGD"])
         found["manual"] = run(module) | {"said": module.said}
+    gc.collect()
+    for each in found.values():
+        each["is_freed"] = each.pop("optimizer")() is None
     return found
 
 
