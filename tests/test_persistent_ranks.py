@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 import torch
-from support import training
+from support import persistent_ranks, training
 from support.processes import run_ranks
 from support.rank_processes import reserved_port, run_as_torchrun
 
@@ -17,6 +17,9 @@ pytestmark = pytest.mark.ranks
 
 @pytest.fixture
 def run(tmp_path_factory):
+    # If an earlier test has changed a watched module since the ranks started, every run would fork.
+    persistent_ranks.close()
+    persistent_ranks.fill()
     return lambda function: run_ranks(function, 2, tmp_path_factory.mktemp("ranks"))
 
 
