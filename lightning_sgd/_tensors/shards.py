@@ -37,8 +37,8 @@ class SliceOf(NamedTuple):
 
     Attributes:
         shape: Shape of the full tensor.
-        ranks: Sums per-shard results across ranks. It holds the optimizer, so a strong reference would keep that alive
-            in every ``WeakKeyDictionary`` that maps it to its parameters.
+        ranks: Weak reference to the object that sums per-shard results across ranks. That object holds the optimizer,
+            which would never be freed if a ``WeakKeyDictionary`` mapped the optimizer to this shard.
     """
 
     shape: torch.Size
@@ -48,7 +48,7 @@ class SliceOf(NamedTuple):
 def declare_slice(tensor: Tensor, shape: torch.Size, ranks: AddsUp) -> None:
     """Mark a tensor as a shard, so that optimizers reduce their norms and sums over the full tensor."""
     # An attribute, because operations of a subclass would cost more than a small step.
-    tensor._slice_of = SliceOf(shape, ref(ranks))  # type: ignore[attr-defined]
+    tensor._slice_of = SliceOf(shape, ref(ranks))  # type: ignore[attr-defined]  # our own attribute
 
 
 def slice_of(tensor: Tensor) -> SliceOf | None:

@@ -173,7 +173,7 @@ def bucket_of(param: Tensor) -> AddsUp | None:
     """Return the ranks across which a parameter is sharded, or ``None`` if it is not."""
     if (whole := slice_of(param)) is not None:
         ranks = whole.ranks()
-        assert ranks is not None  # only its owner gives a slice to an optimizer
+        assert ranks is not None  # an optimizer lists slices only while their replica is in use
         return ranks
     if not is_sharded(param):
         return None
