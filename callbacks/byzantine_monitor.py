@@ -6,7 +6,7 @@ import math
 import socket
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.utilities import rank_zero_warn
@@ -15,21 +15,31 @@ from torch import Tensor
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
 from lightning_sgd._run._message import detail
-from lightning_sgd._run.protocols import ReportsAggregation, StepReport
+from lightning_sgd._run.protocols import Faults, ReportsAggregation, StepReport
+from lightning_sgd._system.terminal import printable
 from lightning_sgd._tensors._rendezvous import meet
 from lightning_sgd._tensors.distributed import gather_texts
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
-from lightning_sgd.functional.robust.rejections import RejectionTally, by_rank, rejected
+from lightning_sgd.functional.robust.rejections import (
+    DEVIATIONS,
+    RejectionTally,
+    by_rank,
+    deviations,
+    rejected,
+)
 
 ENOUGH_STEPS = 20
 """With fewer steps that show what became of each gradient, the end message clears no worker."""
 
 ADVICE = "Check the data and hardware of the workers named."
+NOT_EXCLUDED = (
+    "With `num_byzantine=0` it was not excluded; a robust rule with `num_byzantine=1` can do that."
+)
 
 
 @check_arguments
 class ByzantineMonitor(Monitor):
-    """Log how ``ByzantineStrategy`` weights each worker's gradient, and report workers that it keeps rejecting.
+    """Log how ``ByzantineStrategy`` weights each worker's gradient, and name workers that stand out.
 
     Workers are the ranks, ``rank_0`` and so on, or the micro-batches of one device, ``micro_batch_0`` and so on.
 
@@ -52,10 +62,12 @@ class ByzantineMonitor(Monitor):
     the criterion is a distance above three times the median; then only measured steps count.
 
     The closing message names workers that were rejected significantly more often than by chance and twice as often as
-    the median worker. For rules without weights, it names those significantly far from the aggregate.
+    the median worker. Whatever the rule rejects, it also names those whose gradients are often far from the others, or
+    opposed to them. For rules without weights, it names those significantly far from the aggregate.
 
     A rank that was rejected in ``alarm_share`` of the last ``horizon`` steps, and at least twice as often as the median
-    rank, is named once in a warning, with its host. Other strategies report nothing, and NaN is logged.
+    rank, is named once in a warning, with its host. So is one that is often far or opposed, which is checked every
+    ``horizon`` steps. Other strategies report nothing, and NaN is logged.
 
     Cost: distances take one pass over the gradients per measurement, and an exchange of n numbers; the rest costs
     nothing. Training stays bitwise identical.
@@ -63,7 +75,7 @@ class ByzantineMonitor(Monitor):
     Args:
         every_n_steps: Optimizer steps between measurements; 50 by default.
         every_n_epochs: Epochs between measurements, instead of ``every_n_steps``.
-        alarm_share: Fraction of rejected steps at which a rank is reported; null disables this.
+        alarm_share: Fraction of rejected steps at which a rank is reported; null disables all warnings.
         horizon: Number of recent steps over which rejections are counted.
         max_overhead: Largest fraction of training time spent measuring; the interval is stretched to fit; null
             never stretches it.
@@ -104,6 +116,7 @@ class ByzantineMonitor(Monitor):
     def reset(self) -> None:
         """Clear all counts."""
         self.tally = RejectionTally(self.horizon)
+        self.deviations = {kind: RejectionTally(self.horizon) for kind in DEVIATIONS}
         self.named: list[int] = []
         self._last: list[float] = []
         self._seen: dict[int, int] = {}  # by optimizer, the last step that was counted
@@ -116,7 +129,9 @@ class ByzantineMonitor(Monitor):
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Gather the names of the hosts; then look for the first time."""
         size = trainer.world_size // _num_replicas(trainer)
-        self.hosts = gather_texts(trainer, socket.gethostname())[::size]
+        device = trainer.strategy.root_device
+        place = socket.gethostname() + f" ({device})" * (size == 1 and device.type != "cpu")
+        self.hosts = list(map(printable, gather_texts(trainer, place)[::size]))
         self._unit = "replica" if size > 1 else "rank" if trainer.world_size > 1 else "micro_batch"
         super().on_train_start(trainer, pl_module)
 
@@ -159,17 +174,41 @@ class ByzantineMonitor(Monitor):
             if flags is not None:
                 self._last = by_rank([float(flag) for flag in flags], _num_units(trainer, report))
                 self.tally.add(self._last)
+            self._count_deviations(trainer, report)
         self._raise_alarm(trainer)
 
+    def _count_deviations(self, trainer: Trainer, report: StepReport) -> None:
+        kept = sorted({*range(report.num_workers)} - {*report.dropped, *report.absent})
+        if report.gram is None or len(kept) < 3 or (units := _num_units(trainer, report)) < 3:
+            return
+        for kind, flags in deviations(report.gram, report.norms, kept).items():
+            self.deviations[kind].add(by_rank(flags, units))
+
+    @property
+    def _num_compared(self) -> int:
+        return max(tally.num_steps for tally in self.deviations.values())
+
+    def _deviating(self, trainer: Trainer) -> dict[int, str]:
+        return {
+            worker: f"was {kind} the others in {_percent(tally.shares()[worker])} of {tally.num_steps} steps"
+            for kind, tally in reversed(self.deviations.items())
+            if tally.num_steps >= ENOUGH_STEPS
+            for worker in tally.frequent(DEVIATIONS[kind], _faults(trainer).beta)
+        }
+
     def _raise_alarm(self, trainer: Trainer) -> None:
-        suspects = [] if self.alarm_share is None else self.tally.suspects(self.alarm_share)
-        for worker in suspects:
-            if worker not in self.named:
-                self.named.append(worker)
-                rank_zero_warn(
-                    f"{self._name(worker)} was rejected in {_percent(self.tally.recent[worker])} of the last "
-                    f"{self.horizon} steps. Check its data, its memory and its hardware."
-                )
+        if self.alarm_share is None:
+            return
+        deviating = {} if self._num_compared % self.horizon else self._deviating(trainer)
+        found = {worker: f"{text}. {_advice(trainer)}" for worker, text in deviating.items()}
+        for worker in self.tally.suspects(self.alarm_share):
+            found[worker] = (
+                f"was rejected in {_percent(self.tally.recent[worker])} of the last {self.horizon} steps. "
+                "Check its data, its memory and its hardware."
+            )
+        for worker in sorted(found.keys() - self.named):
+            self.named.append(worker)
+            rank_zero_warn(f"{self._name(worker)} {found[worker]}")
 
     def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Read the report of the strategy on its last step."""
@@ -204,24 +243,34 @@ class ByzantineMonitor(Monitor):
         return f"weight, distance and rejections of each {unit}" + detail(alarm)
 
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Return which workers were rejected, and how often."""
+        """Return which workers stand out, and why."""
         tally, shares = self.tally, self.tally.shares()
         if not shares:
             return "no step showed whether a worker was rejected."
-        if named := tally.outliers():
-            said = {self._name(w): f"rejected in {_percent(shares[w])} of steps" for w in named}
-            return _listed(said) + f" ({tally.num_steps} steps measured). {ADVICE}"
-        if far := tally.far_away():
-            said = {
-                self._name(w): f"farther from the aggregate than {_percent(far[w])} of the others"
-                for w in far
-            }
-            basis = detail(f" (mean of {tally.num_measured} measurements)")
-            return _listed(said) + basis + f". {ADVICE}"
-        found = f"in {tally.num_steps} steps no worker was rejected in more than {_percent(max(shares))}."
-        if tally.num_steps < ENOUGH_STEPS:
-            found = "no worker stands out."
-        return found + self.too_few(trainer, tally.num_steps, ENOUGH_STEPS)
+        faults, basis = _faults(trainer), f"({tally.num_steps} steps measured)"
+        said = {
+            w: f"was rejected in {_percent(shares[w])} of steps {basis}" for w in tally.outliers()
+        }
+        sent = {
+            worker: f"sent gradients that were {text}" for worker, text in faults.suspects().items()
+        }
+        far = {
+            worker: f"was farther from the aggregate than {_percent(share)} of the others in {tally.num_measured} measurements"
+            for worker, share in tally.far_away().items()
+        }
+        deviating = self._deviating(trainer)
+        for other in (sent, deviating, {} if said or sent or deviating else far):
+            said |= {worker: text for worker, text in other.items() if worker not in said}
+        if said:
+            advice = _advice(trainer) if deviating or far.keys() - sent.keys() else ADVICE
+            return _listed({self._name(w): text for w, text in said.items()}) + f". {advice}"
+        if len(shares) < 3:
+            return "distances cannot single out a worker among fewer than three."
+        num_compared = max(self._num_compared, tally.num_measured)
+        if num_compared < (enough := max(ENOUGH_STEPS, round(3 / (1 - faults.beta)))):
+            return "the workers cannot be judged." + self.too_few(trainer, num_compared, enough)
+        rejections = f"; none was rejected in more than {_percent(max(shares))}" * any(shares)
+        return f"no worker stands out in the {num_compared} steps compared{rejections}."
 
     def _name(self, worker: int) -> str:
         if self._unit == "micro_batch":
@@ -233,19 +282,31 @@ class ByzantineMonitor(Monitor):
         tally = asdict(self.tally)
         if not self.tally.num_measured:  # then the state is that of earlier versions
             del tally["num_measured"], tally["nearer"]
-        return {**super().state_dict(), "tally": tally, "named": list(self.named)}
+        state = {**super().state_dict(), "tally": tally, "named": list(self.named)}
+        compared = {kind: asdict(each) for kind, each in self.deviations.items() if each.num_steps}
+        return state | ({"deviations": compared} if compared else {})
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore :meth:`state_dict`."""
         super().load_state_dict(state_dict)
         self.tally = RejectionTally(**state_dict["tally"])
-        self.named = list(state_dict["named"])
+        self.named, saved = list(state_dict["named"]), state_dict.get("deviations", {})
+        for kind in DEVIATIONS:
+            self.deviations[kind] = RejectionTally(**saved.get(kind, {"horizon": self.horizon}))
 
 
 def _reports(trainer: Trainer) -> Sequence[StepReport]:
     """Return the reports of the last step, by optimizer; none if the strategy makes none."""
     strategy = trainer.strategy
     return strategy.reports if isinstance(strategy, ReportsAggregation) else ()
+
+
+def _faults(trainer: Trainer) -> Faults:
+    return cast("ReportsAggregation", trainer.strategy).faults
+
+
+def _advice(trainer: Trainer) -> str:
+    return ADVICE if _faults(trainer).num_byzantine else f"{NOT_EXCLUDED} {ADVICE}"
 
 
 def _num_units(trainer: Trainer, report: StepReport | None) -> int:
@@ -270,7 +331,7 @@ def _of_units(values: Tensor | None, num_units: int) -> list[float]:
 
 def _listed(findings: dict[str, str]) -> str:
     """Join the findings by worker; the terminal shows the first, and only names the next few."""
-    first, *others = (f"{name} was {text}" for name, text in findings.items())
+    first, *others = (f"{name} {text}" for name, text in findings.items())
     names = [*list(findings)[1:4], *[f"{len(findings) - 4} more"] * (len(findings) > 4)]
     rest = detail(f", {', '.join(others)}", f", and also {', '.join(names)}")
     return first + rest if others else first

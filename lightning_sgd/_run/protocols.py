@@ -63,11 +63,25 @@ class StepReport(Protocol):
     dropped: tuple[int, ...]
     absent: tuple[int, ...]
     distances: Tensor | None
+    norms: Sequence[float]
+    gram: Tensor | None
+
+
+class Faults(Protocol):
+    """The workers' non-finite and huge gradients, and the settings under which they are judged."""
+
+    num_byzantine: int
+    beta: float
+
+    def suspects(self) -> dict[int, str]:
+        """Return the record of each replica or micro-batch that has too many of them."""
 
 
 @runtime_checkable
 class ReportsAggregation(Protocol):
     """A strategy that aggregates worker gradients and reports the outcome."""
+
+    faults: Faults
 
     @property
     def reports(self) -> Sequence[StepReport]:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import copy
 import math
+import socket
 from collections.abc import Sequence
 from contextlib import nullcontext, suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from datetime import timedelta
 from functools import partial
 from typing import Any, ClassVar, Literal, TypeAlias
@@ -23,6 +24,7 @@ from lightning_sgd._inputs.validation import (
     warn_outside_intended_use,
 )
 from lightning_sgd._run._message import detail, returns_str
+from lightning_sgd._system.terminal import printable
 from lightning_sgd.aggregation import Aggregator, Attack, Mimic, get_aggregator
 from lightning_sgd.functional.distributed.flat_buffers import carry_over, spans
 from lightning_sgd.strategies._comm.agreed_rows import AgreedRows, check_agreement
@@ -45,6 +47,7 @@ from lightning_sgd.strategies.byzantine.bucket_scatter import (
     count_buckets,
 )
 from lightning_sgd.strategies.byzantine.dropped_gradients import DroppedGradients
+from lightning_sgd.strategies.byzantine.fault_log import Evidence, FaultLog
 from lightning_sgd.strategies.byzantine.robust_reduce import RobustReduce
 from lightning_sgd.strategies.byzantine.shard_audit import ShardAudit
 from lightning_sgd.strategies.byzantine.sharded_rule import (
@@ -83,6 +86,8 @@ class ByzantineStrategy(GradientAggregationStrategy):
     n × n inner products; 2 + 1/n copies of the gradient in memory, where DDP has one, and one momentum per worker.
     With ``gathered`` (n − 1)·4d bytes for d parameters, n/2 times as many, n passes, and n copies.
 
+    A worker with more non-finite or huge gradients than chance explains is named, with its host and device.
+
     Call :meth:`mark_loaded` if you write new weights during training.
 
     Logged every ``log_every_n_steps`` steps, where a step is a batch that ends with an optimizer update:
@@ -104,8 +109,8 @@ class ByzantineStrategy(GradientAggregationStrategy):
             0.9 defeats attacks that persist over steps, with SGD without momentum.
         workers: What counts as a worker: each ``rank``, each ``micro_batch`` of ``accumulate_grad_batches`` (single
             device only), or ``both``, each micro-batch of each rank.
-        nonfinite: What happens when more than ``num_byzantine`` gradients are not finite: ``drop`` them all and warn,
-            or ``raise``. With a GradScaler the step is skipped.
+        nonfinite: What happens when more than ``num_byzantine`` gradients are not finite, or too large to square:
+            ``drop`` them all and warn, or ``raise``. A GradScaler first skips steps, until its scale falls 100-fold.
         attack: Simulated attack: what the workers in ``byzantine_ranks`` send instead of their gradients.
         byzantine_ranks: Ranks that carry out the simulated attack; on one device, micro-batches.
         buffers: How to combine floating-point buffers, such as batch norm statistics, for evaluation and
@@ -222,7 +227,8 @@ class ByzantineStrategy(GradientAggregationStrategy):
         self._overlapped: OverlappedAggregation | None = None
         self.audit: ShardAudit | None = None
         self.simulated_attack: SimulatedAttack | None = None
-        self._drop_warnings = DroppedGradients(self.rule.num_byzantine)
+        self.faults = FaultLog(self.rule.num_byzantine, worker_momentum)
+        self._drop_warnings = DroppedGradients(self.faults)
 
     @property
     def replaces_all_reduce(self) -> bool:
@@ -296,16 +302,25 @@ class ByzantineStrategy(GradientAggregationStrategy):
                 "spectral filter on heterogeneous data require strictly fewer than a quarter: use at least "
                 f"{4 * self.rule.num_byzantine + 1} workers."
             )
-        # With a GradScaler a row that is not finite may be an overflow, for which there must be no result: the scaler
-        # has to see it and lower its factor.
-        drops_more = self.nonfinite == "drop" and not self.has_scaler
+        f, drops_more = self.rule.num_byzantine, self.nonfinite == "drop"
         # A rule of its own for each optimizer, because rules keep a state from step to step.
         self._sharded = [ShardedRule(copy.deepcopy(self.rule), drops_more) for _ in self.replicas]
         self.momenta = WorkerMomentum(self.momenta.beta)
-        self._drop_warnings = DroppedGradients(self.rule.num_byzantine)
+        self.faults = FaultLog(f, self.momenta.beta, self._gather_places(), self.has_scaler)
+        self._drop_warnings = DroppedGradients(self.faults)
         self.simulated_attack = self._make_attack()
         peers = None if self.is_gathered or self.num_replicas == 1 else self._peers
         self.audit = None if peers is None else ShardAudit(peers)
+
+    def _gather_places(self) -> list[str]:
+        """Name each replica with its host and device; this is a collective."""
+        if self.exchange is None or self.num_replicas == 1:
+            return []
+        size, rank = self._replica_size, self.global_rank
+        unit = "rank" if size == 1 else "replica"
+        where = self.root_device if size == 1 else f"ranks {rank} to {rank + size - 1}"
+        hosts = self.exchange.gather_texts(f"{socket.gethostname()} ({where})", limit=300)[::size]
+        return [f"{unit} {index} on host {printable(host)}" for index, host in enumerate(hosts)]
 
     @property
     def overlaps_exchanges(self) -> bool:
@@ -369,6 +384,9 @@ class ByzantineStrategy(GradientAggregationStrategy):
             self.rule.check(num_workers)
             return True
         return False
+
+    def _conclusion(self) -> str:
+        return super()._conclusion() + self.faults.conclusion()
 
     def teardown(self) -> None:
         """Free the buffers."""
@@ -462,13 +480,18 @@ class ByzantineStrategy(GradientAggregationStrategy):
         if self.simulated_attack is not None:
             columns = self.simulated_attack.on_columns(columns, index, replica.num_steps)
         previous = sharded.part_of_previous(replica.gradients, index)
-        plan = sharded.decide(columns, absent, previous, self._sums, replica.num_steps)
+        curable = self.faults.may_overflow(len(columns))
+        plan = sharded.decide(columns, absent, previous, self._sums, replica.num_steps, curable)
+        overflows = sharded.overflows(curable) if isinstance(plan, NoResult) else []
+        if self.faults.note(sharded.report, replica.index, overflows):
+            self._drop_warnings.name_suspects()
         if isinstance(plan, NoResult):
-            if not self.has_scaler:  # whose overflows are expected
+            if self.has_scaler and (overflows or not plan.faulty):
+                self._note_skip(sharded.report, overflows, replica.num_steps)
+            else:
                 self._drop_warnings.note_no_result(plan, replica.num_steps, self._epoch_in_steps)
             return None
-        if not self.has_scaler:
-            self._drop_warnings.note_result(sharded.report)
+        self._drop_warnings.note_result(sharded.report)
         # Kept for the audit, which carries it out on another shard.
         self._plan = plan
         shard = sharded.carry_out(plan, columns, previous)
@@ -477,6 +500,13 @@ class ByzantineStrategy(GradientAggregationStrategy):
         if self._sums is None:
             sharded.remember(shard)
         return shard
+
+    def _note_skip(self, report: StepReport, overflows: list[int], step: int) -> None:
+        self._drop_warnings.note_skip(step, self._loss_scale())
+        if earlier := self.faults.note_overflow(report, overflows, self._loss_scale()):
+            # Small gradients would underflow for the thousands of steps that the scale needs to grow back.
+            self.precision_plugin.scaler.update(earlier)  # type: ignore[attr-defined]  # of MixedPrecision
+            self._drop_warnings.name_suspects()
 
     def _shard_of(self, peer: int) -> int:
         """Return the index of the shard that this rank's counterpart in a replica combines."""
@@ -563,12 +593,14 @@ class ByzantineStrategy(GradientAggregationStrategy):
         self.momenta.load_state_dict(state["momenta"], self.root_device)
 
     def shared_state(self) -> dict[str, Any]:
-        """Return the state of the aggregation rules and of the simulated attack."""
+        """Return the state of the aggregation rules and of the simulated attack, and the faults so far."""
         state: dict[str, Any] = {"rules": [sharded.state_dict() for sharded in self._sharded]}
+        state["faults"] = asdict(self.faults.evidence)
         return state if self.attack is None else {**state, "attack": self.attack.state_dict()}
 
     def load_shared_state(self, state: dict[str, Any]) -> None:
-        """Restore the state of the aggregation rules and of the simulated attack."""
+        """Restore :meth:`shared_state`."""
+        self.faults.evidence = Evidence(**copy.deepcopy(state.get("faults", {})))
         for sharded, saved in zip(self._sharded, state.get("rules", []), strict=False):
             sharded.load_state_dict(saved)
         if self.attack is not None and "attack" in state:

@@ -4,27 +4,44 @@ from __future__ import annotations
 
 from lightning.pytorch.utilities import rank_zero_warn
 
+from lightning_sgd.strategies.byzantine.fault_log import FaultLog
 from lightning_sgd.strategies.byzantine.sharded_rule import NoResult, StepReport
 
 MIN_IDLE = 10
 """Fewest steps without a result in succession, after which the run ends; a batch may have no loss."""
+MIN_SCALE = 2.0**-24
+"""Below this loss scale, a gradient of one is zero in float16."""
 
 
 class DroppedGradients:
-    """Warns once per run, and ends a run that makes no progress."""
+    """Warns once of each finding, and ends a run that makes no progress."""
 
-    def __init__(self, num_byzantine: int) -> None:
-        self._num_byzantine, self._num_idle, self._has_warned = num_byzantine, 0, False
+    def __init__(self, faults: FaultLog) -> None:
+        self._faults, self._num_byzantine, self._num_idle = faults, faults.num_byzantine, 0
+        self._warned: set[str | int] = set()
+
+    def name_suspects(self) -> None:
+        """Warn of the workers that have too many faults."""
+        for unit in self._faults.suspects():
+            self._warn_once(unit, self._faults.accusation(unit).strip())
+
+    def note_skip(self, step: int, scale: float) -> None:
+        """Warn if a GradScaler skips a step at a scale at which nothing overflows."""
+        if scale < MIN_SCALE:
+            message = (
+                f"Step {step} was skipped at a loss scale of {scale:.0e}, which is no overflow."
+            )
+            self._warn_once("scale", f"{message} Check the losses for NaN.")
 
     def note_no_result(self, why: NoResult, step: int, steps_per_epoch: float) -> None:
         """Warn of a step without a result; raise if too many workers are faulty, or after an epoch of such steps."""
         if why.faulty:
             raise ValueError(
                 f"Expected at most {self._num_byzantine} non-finite gradients, but after step {step} "
-                f"{why.reason}. Lower the learning rate or raise `num_byzantine`. If a rank may be malicious, set "
-                "exchange='gathered'."
+                f"{why.reason}.{''.join(self._faults.latest()[:3])} Lower the learning rate or raise "
+                "`num_byzantine`. If a rank may be malicious, set exchange='gathered'."
             )
-        self._warn_once(f"No step was taken after step {step}: {why.reason}.")
+        self._warn_once("idle", f"No step was taken after step {step}: {why.reason}.")
         self._num_idle += 1
         if self._num_idle >= max(MIN_IDLE, steps_per_epoch):
             raise RuntimeError(
@@ -35,13 +52,16 @@ class DroppedGradients:
     def note_result(self, report: StepReport) -> None:
         """Warn if more gradients were dropped than the rule tolerates."""
         self._num_idle = 0
-        if len(report.dropped) > self._num_byzantine:
+        if len(report.dropped) > self._num_byzantine and not self._faults.evidence.incurable:
             self._warn_once(
+                "dropped",
                 f"The gradients of workers {list(report.dropped)} are not finite and were dropped. That is more "
-                f"than num_byzantine={self._num_byzantine}, so the rule's guarantee no longer holds."
+                f"than num_byzantine={self._num_byzantine}, so the rule's guarantee no longer holds. It happened in "
+                f"step {report.step} on {self._faults.names_of(report.dropped, report.num_workers)}, and may be "
+                "a bad batch. A value whose square overflows counts as not finite.",
             )
 
-    def _warn_once(self, message: str) -> None:
-        if not self._has_warned:
+    def _warn_once(self, key: str | int, message: str) -> None:
+        if key not in self._warned:
+            self._warned.add(key)
             rank_zero_warn(message)
-            self._has_warned = True

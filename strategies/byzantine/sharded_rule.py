@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -20,6 +21,7 @@ from lightning_sgd.functional.robust.stacked_rows import (
     column_blocks,
     combine,
     is_central,
+    largest_norm,
     median_row,
     queue_gram,
     row_gram,
@@ -42,6 +44,9 @@ class StepReport:
         absent: Workers without a gradient.
         top_eigenvalue: Largest eigenvalue of the weighted covariance, with the spectral filter only.
         distances: Distance of each row from the result, of shape (N,), if requested.
+        faulty: Workers whose rows were not finite, or too large for inner products.
+        norms: Norm of each row.
+        gram: Inner products of the rows, whatever was subtracted from them; ``None`` if the rule needs none.
     """
 
     step: int | None = None
@@ -51,6 +56,14 @@ class StepReport:
     absent: tuple[int, ...] = ()
     top_eigenvalue: float | None = None
     distances: Tensor | None = None
+    faulty: tuple[int, ...] = ()
+    norms: Sequence[float] = ()
+    gram: Tensor | None = None
+
+    @property
+    def has_majority(self) -> bool:
+        """Whether at least half of the gradients were usable."""
+        return 2 * len(self.faulty) <= self.num_workers - len(self.absent)
 
 
 @dataclass(frozen=True)
@@ -104,6 +117,7 @@ class ShardedRule:
         previous: Tensor | None,
         exchange: AllToAll | None,
         step: int,
+        may_overflow: Collection[int] = (),
     ) -> MixingPlan | NoResult:
         """Decide how the rows are combined; all ranks call this together.
 
@@ -113,14 +127,17 @@ class ShardedRule:
             previous: This rank's shard of the last result, for rules that start from it.
             exchange: Connects the ranks; ``None`` on one.
             step: Optimizer steps so far.
+            may_overflow: Workers of which only f may be non-finite, since a GradScaler has to see more.
         """
         norms, gram = self._measure(columns, previous, exchange, step)
+        lengths, norms = norms.sqrt().tolist(), _limited(norms, columns.dtype)
         missing, faulty = _classify_rows(norms, absent)
         f = self.rule.num_byzantine
-        self.report = StepReport(step, len(norms), dropped=tuple(faulty), absent=tuple(missing))
+        report = StepReport(step, len(norms), None, tuple(faulty), tuple(missing), norms=lengths)
+        self.report = replace(report, faulty=report.dropped, gram=gram if len(gram) else None)
         if len(faulty) + len(missing) == len(norms):
             return NoResult(faulty, "no worker has a finite gradient")
-        if len(faulty) > f and not self.drops_more:
+        if len(self.overflows(may_overflow) if self.drops_more else faulty) > f:
             return NoResult(faulty, f"workers {faulty} have gradients that are not finite")
         # The rule drops up to f rows that are not finite by itself; the others are dropped here.
         passed = [i for i in range(len(norms)) if i not in {*missing, *faulty[f:]}]
@@ -136,6 +153,11 @@ class ShardedRule:
         self._report(passed, missing, plan)
         return plan
 
+    def overflows(self, workers: Collection[int]) -> list[int]:
+        """List those of some workers whose last rows were not finite, as opposed to too large."""
+        norms = self.report.norms
+        return [w for w in self.report.faulty if w in workers and not math.isfinite(norms[w])]
+
     def _measure(
         self,
         columns: Tensor,
@@ -148,7 +170,8 @@ class ShardedRule:
             norms, gram = found
         else:
             norms = squared_row_norms(columns)
-            gram = row_gram(rows, self._reference(norms)) if self.rule.needs_gram else norms[:0]
+            reference = self._reference(_limited(norms, columns.dtype))
+            gram = row_gram(rows, reference) if self.rule.needs_gram else norms[:0]
         if exchange is None:
             return norms, gram
         # Squares and products add up over shards, and all ranks get the same bits: so they decide alike without a vote.
@@ -263,6 +286,11 @@ class ShardedRule:
         """Restore :meth:`state_dict`."""
         self.rule.load_state_dict(state["rule"])
         self.previous = state.get("previous")
+
+
+def _limited(squared_norms: Tensor, dtype: torch.dtype) -> Tensor:
+    """Let the rows count as infinite whose inner products could overflow."""
+    return squared_norms.masked_fill(squared_norms > largest_norm(dtype) ** 2, math.inf)
 
 
 def _classify_rows(norms: Tensor, absent: Sequence[int]) -> tuple[list[int], list[int]]:

@@ -5,9 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
+from statistics import median
 
 import torch
 from torch import Tensor
+
+from lightning_sgd.functional.robust.stacked_rows import squared_distances
 
 SMALL_WEIGHT = 0.1
 """A worker with less than this fraction of the median weight counts as rejected."""
@@ -15,6 +18,10 @@ RARE = 0.1
 """A rule rejects an honest worker now and then, in up to this fraction of the steps."""
 FAR = 3.0
 """A worker farther from the result than this multiple of the median distance counts as rejected."""
+HUGE = 100.0
+"""A gradient with more than this multiple of the norm of most others is huge."""
+DEVIATIONS = {"far from": 0.03, "opposed to": 0.2}
+"""The kinds of :func:`deviations`, and the fractions of steps in which a mildly skewed shard has them."""
 
 
 def rejected(
@@ -54,6 +61,76 @@ def rejected(
     return [flag or bool(suspect) for flag, suspect in zip(flags, suspects, strict=True)]
 
 
+def deviations(gram: Tensor, norms: Sequence[float], kept: list[int]) -> dict[str, list[float]]:
+    """Flag the gradients that are far from the others, and those that oppose others which agree.
+
+    Distances between workers are used, since an outlier pulls the mean towards itself.
+
+    Args:
+        gram: Inner products of the rows, of shape (N, N) or larger, whatever was subtracted from them.
+        norms: Norm of each row.
+        kept: At least three finite rows to compare.
+    """
+    n, lengths = len(kept), torch.tensor(norms, dtype=gram.dtype)[kept]
+    squares = squared_distances(gram[kept][:, kept]).fill_diagonal_(torch.nan)
+    typical = squares.nanmedian(dim=1).values
+    cosines = (lengths[:, None] ** 2 + lengths**2 - squares) / (2 * lengths[:, None] * lengths)
+    own = cosines.nansum(dim=1)
+    others = (own.sum() - 2 * own) / ((n - 1) * (n - 2))
+    flags = gram.new_zeros(2, len(norms))
+    flags[0, kept] = (typical > 2**2 * typical.median()).to(flags)
+    flags[1, kept] = ((own / (n - 1) < -0.1) & (others > 0.1)).to(flags)
+    return dict(zip(DEVIATIONS, flags.tolist(), strict=True))
+
+
+def find_huge(norms: Sequence[float], state: list[float], beta: float) -> list[int]:
+    """List the rows that are far longer than most others, and ten times as long as most ever were.
+
+    Once a model fits its data, an ordinary hard batch meets the first condition alone.
+
+    Args:
+        norms: Norm of each row; NaN if it is not usable.
+        state: Updated in place, and empty at first: the largest usual norm so far, then the last norm of each row.
+        beta: Worker momentum, whose remainder of an earlier gradient is no new one.
+    """
+    state += [0.0] * (len(norms) + 1 - len(state))
+    usable = {row: norm for row, norm in enumerate(norms) if not math.isnan(norm)}
+    if len(usable) < 2:
+        return []
+    usual = sorted(usable.values())[min(len(usable) // 2, len(usable) - 2)]
+    state[0], found = max(state[0], usual), []
+    for row, norm in usable.items():
+        if norm - 1.001 * beta * state[row + 1] > max(HUGE * usual, 10 * state[0]) > 0:
+            found.append(row)
+        state[row + 1] = norm
+    return found
+
+
+def concentrated(counts: Sequence[int], slack: float = 1.0) -> list[int]:
+    """List the workers that have too many of all rare events for chance, and three times the mean of the others.
+
+    A worker is compared with those that have fewer, by an exact binomial test, so that two do not hide each other.
+
+    Args:
+        counts: Number of events, by worker.
+        slack: Factor by which the rate of an honest worker may exceed that of the others.
+
+    Example:
+        >>> concentrated([1, 1, 0, 1]), concentrated([0, 0, 4, 0]), concentrated([40, 0, 50, 1])
+        ([], [2], [0, 2])
+    """
+    from scipy.special import betainc
+
+    for count in sorted(set(counts)):
+        fewer = [other for other in counts if other < count]
+        if 2 * len(fewer) >= len(counts) and count * len(fewer) >= 3 * slack * sum(fewer):
+            chance = betainc(count, sum(fewer) + 1, slack / (slack + len(fewer)))
+            # The test is repeated after each event, and these limits add up to about 2%.
+            if len(counts) * chance < 0.02 / (1 + sum(fewer)) ** 3:
+                return [worker for worker, own in enumerate(counts) if own >= count]
+    return []
+
+
 def by_rank(values: Sequence[float], num_ranks: int) -> list[float]:
     """Average over the workers of each rank.
 
@@ -65,7 +142,7 @@ def by_rank(values: Sequence[float], num_ranks: int) -> list[float]:
     return [sum(values[rank * each : (rank + 1) * each]) / each for rank in range(num_ranks)]
 
 
-def stand_out(counts: Sequence[float], num_steps: int, usual: float = RARE) -> list[int]:
+def stand_out(counts: Sequence[float], num_steps: float, usual: float = RARE) -> list[int]:
     """List the workers that something happened to more often than chance allows, most often first.
 
     The number of steps in which it happens to a worker by chance is binomial, with the rate of the median of the other
@@ -170,6 +247,15 @@ class RejectionTally:
         shares = self.shares()
         certain = stand_out(self.counts, self.num_steps)
         return [worker for worker in certain if _is_much(shares[worker], shares)]
+
+    def frequent(self, usual: float, beta: float) -> list[int]:
+        """List the workers that were flagged more often than ``usual`` and chance allow, and three times the others.
+
+        Under worker momentum ``beta``, one gradient shows in about 1/(1 − β) steps, which count as one.
+        """
+        counts = self.counts
+        certain = stand_out([(1 - beta) * x for x in counts], (1 - beta) * self.num_steps, usual)
+        return [w for w in certain if counts[w] >= 3 * median(counts[:w] + counts[w + 1 :])]
 
     def shares(self) -> list[float]:
         """Return the fraction of all steps in which each worker was rejected."""

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._tensors.devices import block_size
-from lightning_sgd.functional.robust.stacked_rows import all_finite
+from lightning_sgd.functional.robust.stacked_rows import largest_norm
 
 BLOCK = 2**18
 """Columns at a time on a CPU."""
@@ -78,8 +78,8 @@ def worker_momentum(
 ) -> Tensor:
     r"""Advance each worker's momentum in place, :math:`m \leftarrow \beta m + (1 - \beta) g`, and return it.
 
-    A gradient that is not finite does not change the momentum of its worker, and is returned in its place: otherwise a
-    single overflow would stay in the momentum forever.
+    A gradient that is not finite, or too large for inner products, does not change the momentum of its worker, and is
+    returned in its place: otherwise a single overflow would stay in the momentum forever.
 
     Args:
         momentum: Momenta of shape (k, d).
@@ -96,9 +96,10 @@ def worker_momentum(
         tensor([[1.1000],
                 [1.0000]])
     """
-    if gradient.is_cpu and all_finite(gradient):  # elsewhere the check would wait for the device
+    dtype = torch.promote_types(gradient.dtype, torch.float32)
+    finite = torch.linalg.vector_norm(gradient, 2, 1, True, dtype=dtype) <= largest_norm(dtype)
+    if gradient.is_cpu and finite.all():  # elsewhere the check would wait for the device
         return momentum.lerp_(gradient, 1 - beta)
-    finite = gradient.amax(1, keepdim=True).isfinite() & gradient.amin(1, keepdim=True).isfinite()
     sent = torch.empty_like(gradient) if scratch is None else scratch
     size = block_size(gradient, len(gradient), BLOCK)
     for old, new, out in zip(*(x.split(size, 1) for x in (momentum, gradient, sent)), strict=True):

@@ -107,6 +107,11 @@ def where_double_is(rows: Rows) -> torch.device:
     return float64_device(rows[0].device)
 
 
+def largest_norm(dtype: torch.dtype) -> float:
+    """Return the largest norm of rows whose squared distances are finite, in at least single precision."""
+    return math.sqrt(torch.finfo(torch.promote_types(dtype, torch.float32)).max) / 2
+
+
 def usable_rows(squared_norms: Tensor, num_byzantine: int, max_ratio: float = 1e4) -> list[int]:
     """Choose the rows to compute with.
 
