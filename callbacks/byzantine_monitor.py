@@ -255,7 +255,8 @@ class ByzantineMonitor(Monitor):
             worker: f"sent gradients that were {text}" for worker, text in faults.suspects().items()
         }
         far = {
-            worker: f"was farther from the aggregate than {_percent(share)} of the others in {tally.num_measured} measurements"
+            worker: f"was farther from the aggregate than {_percent(share)} of the others "
+            f"in {tally.num_measured} measurements"
             for worker, share in tally.far_away().items()
         }
         deviating = self._deviating(trainer)

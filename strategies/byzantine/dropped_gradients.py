@@ -53,12 +53,12 @@ class DroppedGradients:
         """Warn if more gradients were dropped than the rule tolerates."""
         self._num_idle = 0
         if len(report.dropped) > self._num_byzantine and not self._faults.evidence.incurable:
+            first = self._faults.names(report.dropped, report.num_workers)[0]
             self._warn_once(
                 "dropped",
                 f"The gradients of workers {list(report.dropped)} are not finite and were dropped. That is more "
-                f"than num_byzantine={self._num_byzantine}, so the rule's guarantee no longer holds. It happened in "
-                f"step {report.step} on {self._faults.names_of(report.dropped, report.num_workers)}, and may be "
-                "a bad batch. A value whose square overflows counts as not finite.",
+                f"than num_byzantine={self._num_byzantine}, so the rule's guarantee no longer holds. The first is from "
+                f"{first} in step {report.step}, and may be a bad batch. A value too large to square counts as not finite.",
             )
 
     def _warn_once(self, key: str | int, message: str) -> None:

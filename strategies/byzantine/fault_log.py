@@ -10,98 +10,93 @@ from lightning_sgd._run._message import action
 from lightning_sgd.functional.robust.rejections import HUGE, concentrated, find_huge
 from lightning_sgd.strategies.byzantine.sharded_rule import StepReport
 
-NONFINITE, OUTSIZED = "non-finite", "huge"
-
 
 @dataclass
 class Evidence:
-    """The state of a :class:`FaultLog`.
+    """The state of a :class:`FaultLog`. It is kept by name, so that a resumed run blames no other host.
 
     Attributes:
-        events: Count, first and last step, by kind and name. A resumed run thus blames no other host.
-        norms: By optimizer, the state of ``find_huge``.
-        streaks: By unit, the steps and loss scales of its overflows, while it alone has made the scale fall.
-        incurable: Units that stayed non-finite at a far lower loss scale.
+        events: Count, first and last step, by kind and name.
+        streaks: The steps and loss scales of a worker's overflows, while it had one in every skipped step.
+        incurable: Those that stayed non-finite at a far lower loss scale.
+        norms: The state of ``find_huge``, by optimizer.
     """
 
     events: dict[str, dict[str, list[int]]] = field(default_factory=dict)
-    norms: dict[str, list[float]] = field(default_factory=dict)
     streaks: dict[str, list[list[float]]] = field(default_factory=dict)
-    incurable: list[int] = field(default_factory=list)
+    incurable: list[str] = field(default_factory=list)
+    norms: dict[str, list[float]] = field(default_factory=dict)
 
 
 class FaultLog:
-    """The same on all ranks. A *unit* is a replica with all its workers, or a micro-batch of a single device.
+    """The faults of each replica, or of each micro-batch of a single one; the same on all ranks.
 
     Args:
         beta: Worker momentum.
-        places: The name of each replica, with host and device; none on a single device.
+        places: The name of each replica, with host and device, if there are several.
     """
 
     def __init__(
         self, num_byzantine: int, beta: float, places: Sequence[str] = (), has_scaler: bool = False
     ) -> None:
         self.num_byzantine, self.beta, self._has_scaler = num_byzantine, beta, has_scaler
-        self.evidence, self._places, self._names = Evidence(), places, list(places)
+        self.evidence, self._places, self._names = Evidence(), places, dict.fromkeys(places)
 
-    def _unit(self, worker: int, num_workers: int) -> int:
-        return worker * len(self._places) // num_workers if self._places else worker
-
-    def names_of(self, workers: Collection[int], num_workers: int) -> str:
-        """Name the units of some workers."""
-        return ", ".join(dict.fromkeys(self._names[self._unit(w, num_workers)] for w in workers))
+    def names(self, workers: Collection[int], num_workers: int) -> list[str]:
+        """Name some workers. Those of one replica have one name."""
+        if not self._places:
+            return [f"micro-batch {worker}" for worker in workers]
+        return [self._places[w * len(self._places) // num_workers] for w in workers]
 
     def may_overflow(self, num_workers: int) -> list[int]:
         """List the workers whose non-finite gradients a lower loss scale may cure."""
-        workers = range(num_workers if self._has_scaler else 0)
-        return [w for w in workers if self._unit(w, num_workers) not in self.evidence.incurable]
+        names = self.names(range(num_workers), num_workers) if self._has_scaler else []
+        return [worker for worker, name in enumerate(names) if name not in self.evidence.incurable]
 
     def note(self, report: StepReport, optimizer: int, overflows: Collection[int]) -> bool:
         """Count the faults of a step, apart from the ``overflows`` that skip it; return whether there were any."""
-        if not self._places:
-            self._names += [f"micro-batch {i}" for i in range(len(self._names), report.num_workers)]
+        names = self.names(range(report.num_workers), report.num_workers)
+        self._names |= dict.fromkeys(names)
         norms = [math.nan if w in report.faulty else x for w, x in enumerate(report.norms)]
         huge = find_huge(norms, self.evidence.norms.setdefault(str(optimizer), []), self.beta)
         # What happens to most workers has its cause in the weights, or in the loss scale.
-        found = {*huge, *report.faulty} - {*overflows} if report.has_majority else ()
-        for worker in found:
-            kind = OUTSIZED if math.isfinite(report.norms[worker]) else NONFINITE
-            self._count(kind, self._unit(worker, report.num_workers), report.step or 0)
+        found = {*huge, *report.faulty} - {*overflows} if report.is_mostly_finite else ()
+        for worker in sorted(found):
+            kind = "huge" if math.isfinite(report.norms[worker]) else "non-finite"
+            self._count(kind, names[worker], report.step or 0)
         return bool(found)
 
     def note_overflow(self, report: StepReport, overflows: Collection[int], scale: float) -> float:
         """Follow a skipped step. If the loss scale has fallen in vain, return its earlier value, and otherwise 0."""
-        before, restored = self.evidence.streaks, 0.0
-        self.evidence.streaks = {}
-        for unit in {self._unit(w, report.num_workers) for w in overflows if report.has_majority}:
-            streak = before.get(str(unit), [])
+        before, self.evidence.streaks, restored = self.evidence.streaks, {}, 0.0
+        names = self.names(overflows, report.num_workers) if report.is_mostly_finite else []
+        for name in dict.fromkeys(names):
+            streak = before.get(name, [])
             # If the scale has grown again, it did cure the last overflow.
             streak = streak if streak and scale < streak[-1][1] else []
-            self.evidence.streaks[str(unit)] = streak = [*streak, [report.step or 0, scale]]
+            self.evidence.streaks[name] = streak = [*streak, [report.step or 0, scale]]
             if streak[0][1] > HUGE * scale:
-                self.evidence.incurable.append(unit)
+                self.evidence.incurable.append(name)
                 restored = max(restored, streak[0][1])
                 for step, _ in streak:
-                    self._count(NONFINITE, unit, int(step))
+                    self._count("non-finite", name, int(step))
         return restored
 
-    def _count(self, kind: str, unit: int, step: int) -> None:
+    def _count(self, kind: str, name: str, step: int) -> None:
         seen = self.evidence.events.setdefault(kind, {})
-        count, first, last = seen.get(self._names[unit], (0, step, None))
+        count, first, last = seen.get(name, (0, step, None))
         # One batch may spoil the gradients of several optimizers.
-        seen[self._names[unit]] = [count + (step != last), min(first, step), step]
+        seen[name] = [count + (step != last), min(first, step), step]
 
     def suspects(self) -> dict[int, str]:
-        """Return the units that have too many faults of one kind for chance, with their records."""
-        found: list[int] = []
+        """Return the record of each replica or micro-batch that has too many faults of one kind for chance."""
+        names = list(self._names)
+        found = [unit for unit, name in enumerate(names) if name in self.evidence.incurable]
         for kind, seen in self.evidence.events.items():
-            counts = [seen.get(name, [0])[0] for name in self._names]
             # Overflows that the rule filters depend on the tail of the norms, which differs between honest shards.
-            found += concentrated(counts, 3 if self._has_scaler and kind == NONFINITE else 1)
-        records = {unit: self._record(name) for unit, name in enumerate(self._names)}
-        return {
-            unit: records[unit] for unit in self.evidence.incurable + found if records.get(unit)
-        }
+            slack = 3 if self._has_scaler and kind == "non-finite" else 1
+            found += concentrated([seen.get(name, [0])[0] for name in names], slack)
+        return {unit: self._record(names[unit]) for unit in found}
 
     def _record(self, name: str) -> str:
         return ", and ".join(
@@ -110,24 +105,22 @@ class FaultLog:
             if name in seen
         )
 
-    def accusation(self, unit: int) -> str:
-        """Return the sentences on a suspect."""
-        name, events, advice = self._names[unit], self.evidence.events, ""
-        if unit in self.evidence.incurable:
-            advice = " A lower loss scale did not help, so that no longer skips a step."
-        elif self._has_scaler and name in events.get(NONFINITE, ()):
-            advice = " These may be overflows; a run with `num_byzantine=0` tells."
-        elif not self.num_byzantine and name in events.get(OUTSIZED, ()):
-            advice = (
-                " Only gradients that would overflow are dropped, unless you set `num_byzantine`."
-            )
-        return self._sentence(name) + action(f"{advice} Check its data and hardware.")
-
     def _sentence(self, name: str) -> str:
         return f" The gradient of {name} was {self._record(name)}."
 
+    def accusation(self, unit: int) -> str:
+        """Return the sentences on a suspect."""
+        name, events, advice = list(self._names)[unit], self.evidence.events, ""
+        if name in self.evidence.incurable:
+            advice = " A lower loss scale did not help, so that no longer skips a step."
+        elif self._has_scaler and name in events.get("non-finite", ()):
+            advice = " These may be overflows, which a run with `num_byzantine=0` would cure."
+        elif not self.num_byzantine and name in events.get("huge", ()):
+            advice = " Set `num_byzantine` to let the rule exclude all such gradients."
+        return self._sentence(name) + action(f" Check its data and hardware.{advice}")
+
     def latest(self) -> list[str]:
-        """Return a sentence on each unit that had a fault, starting with the latest."""
+        """Return a sentence on each worker that had a fault, starting with the latest."""
         events = [
             (x[2], name) for seen in self.evidence.events.values() for name, x in seen.items()
         ]

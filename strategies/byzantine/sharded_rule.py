@@ -61,7 +61,7 @@ class StepReport:
     gram: Tensor | None = None
 
     @property
-    def has_majority(self) -> bool:
+    def is_mostly_finite(self) -> bool:
         """Whether at least half of the gradients were usable."""
         return 2 * len(self.faulty) <= self.num_workers - len(self.absent)
 

@@ -75,7 +75,7 @@ def deviations(gram: Tensor, norms: Sequence[float], kept: list[int]) -> dict[st
     squares = squared_distances(gram[kept][:, kept]).fill_diagonal_(torch.nan)
     typical = squares.nanmedian(dim=1).values
     cosines = (lengths[:, None] ** 2 + lengths**2 - squares) / (2 * lengths[:, None] * lengths)
-    own = cosines.nansum(dim=1)
+    own = cosines.nan_to_num(0, 0, 0).sum(dim=1)
     others = (own.sum() - 2 * own) / ((n - 1) * (n - 2))
     flags = gram.new_zeros(2, len(norms))
     flags[0, kept] = (typical > 2**2 * typical.median()).to(flags)
@@ -121,7 +121,7 @@ def concentrated(counts: Sequence[int], slack: float = 1.0) -> list[int]:
     """
     from scipy.special import betainc
 
-    for count in sorted(set(counts)):
+    for count in sorted({count for count in counts if count >= 3}):
         fewer = [other for other in counts if other < count]
         if 2 * len(fewer) >= len(counts) and count * len(fewer) >= 3 * slack * sum(fewer):
             chance = betainc(count, sum(fewer) + 1, slack / (slack + len(fewer)))
@@ -249,13 +249,13 @@ class RejectionTally:
         return [worker for worker in certain if _is_much(shares[worker], shares)]
 
     def frequent(self, usual: float, beta: float) -> list[int]:
-        """List the workers that were flagged more often than ``usual`` and chance allow, and three times the others.
+        """List the workers that were flagged more often than ``usual`` and chance allow, and four times the others.
 
         Under worker momentum ``beta``, one gradient shows in about 1/(1 − β) steps, which count as one.
         """
         counts = self.counts
         certain = stand_out([(1 - beta) * x for x in counts], (1 - beta) * self.num_steps, usual)
-        return [w for w in certain if counts[w] >= 3 * median(counts[:w] + counts[w + 1 :])]
+        return [w for w in certain if counts[w] >= 4 * median(counts[:w] + counts[w + 1 :])]
 
     def shares(self) -> list[float]:
         """Return the fraction of all steps in which each worker was rejected."""
