@@ -114,9 +114,9 @@ class Classifier(LightningModule):
     def on_fit_start(self) -> None:
         """Corrupt gradients before DDP sees them."""
         self.generator = torch.Generator().manual_seed(self.setting.seed)
-        self.net.get_parameter("2.weight").register_hook(self._corrupt)  # type: ignore[no-untyped-call]  # untyped in torch
+        self.net.get_parameter("2.weight").register_hook(self._corrupt)
         warnings.simplefilter("always")
-        warnings.showwarning = lambda message, *_: self._write(str(message))  # type: ignore[assignment]  # ignores the rest
+        warnings.showwarning = lambda message, *_: self._write(str(message))
         logger = logging.getLogger("lightning.pytorch")
         logger.handlers = [Handler(self._write)]
         logger.setLevel(logging.INFO)

@@ -58,7 +58,8 @@ class DroppedGradients:
                 "dropped",
                 f"The gradients of workers {list(report.dropped)} are not finite and were dropped. That is more "
                 f"than num_byzantine={self._num_byzantine}, so the rule's guarantee no longer holds. The first is from "
-                f"{first} in step {report.step}, and may be a bad batch. A value too large to square counts as not finite.",
+                f"{first} in step {report.step}, and may be a bad batch. "
+                "A value that is too large for the rule counts as not finite.",
             )
 
     def _warn_once(self, key: str | int, message: str) -> None:

@@ -130,7 +130,7 @@ class ShardedRule:
             may_overflow: Workers of which only f may be non-finite, since a GradScaler has to see more.
         """
         norms, gram = self._measure(columns, previous, exchange, step)
-        lengths, norms = norms.sqrt().tolist(), _limited(norms, columns.dtype)
+        lengths, norms = norms.sqrt().tolist(), self._limited(norms, columns.dtype)
         missing, faulty = _classify_rows(norms, absent)
         f = self.rule.num_byzantine
         report = StepReport(step, len(norms), None, tuple(faulty), tuple(missing), norms=lengths)
@@ -153,6 +153,11 @@ class ShardedRule:
         self._report(passed, missing, plan)
         return plan
 
+    def _limited(self, squared_norms: Tensor, dtype: torch.dtype) -> Tensor:
+        """Let the rows count as infinite whose inner products could overflow, if the rule needs these."""
+        limit = largest_norm(dtype) ** 2 if self.rule.needs_gram else math.inf
+        return squared_norms.masked_fill(squared_norms > limit, math.inf)
+
     def overflows(self, workers: Collection[int]) -> list[int]:
         """List those of some workers whose last rows were not finite, as opposed to too large."""
         norms = self.report.norms
@@ -170,7 +175,7 @@ class ShardedRule:
             norms, gram = found
         else:
             norms = squared_row_norms(columns)
-            reference = self._reference(_limited(norms, columns.dtype))
+            reference = self._reference(self._limited(norms, columns.dtype))
             gram = row_gram(rows, reference) if self.rule.needs_gram else norms[:0]
         if exchange is None:
             return norms, gram
@@ -286,11 +291,6 @@ class ShardedRule:
         """Restore :meth:`state_dict`."""
         self.rule.load_state_dict(state["rule"])
         self.previous = state.get("previous")
-
-
-def _limited(squared_norms: Tensor, dtype: torch.dtype) -> Tensor:
-    """Let the rows count as infinite whose inner products could overflow."""
-    return squared_norms.masked_fill(squared_norms > largest_norm(dtype) ** 2, math.inf)
 
 
 def _classify_rows(norms: Tensor, absent: Sequence[int]) -> tuple[list[int], list[int]]:
