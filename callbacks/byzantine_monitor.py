@@ -175,7 +175,7 @@ class ByzantineMonitor(Monitor):
                 self._last = by_rank([float(flag) for flag in flags], _num_units(trainer, report))
                 self.tally.add(self._last)
             self._count_deviations(trainer, report)
-        self._raise_alarm(trainer)
+            self._raise_alarm(trainer)
 
     def _count_deviations(self, trainer: Trainer, report: StepReport) -> None:
         kept = sorted({*range(report.num_workers)} - {*report.dropped, *report.absent})
@@ -192,7 +192,7 @@ class ByzantineMonitor(Monitor):
         return {
             worker: f"was {kind} the others in {_percent(tally.shares()[worker])} of {tally.num_steps} steps"
             for kind, tally in reversed(self.deviations.items())
-            if tally.num_steps >= ENOUGH_STEPS
+            if tally.num_steps >= ENOUGH_STEPS and len(tally.counts) == len(self.tally.counts)
             for worker in tally.frequent(DEVIATIONS[kind], _faults(trainer).beta)
         }
 
@@ -245,31 +245,25 @@ class ByzantineMonitor(Monitor):
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return which workers stand out, and why."""
         tally, shares = self.tally, self.tally.shares()
-        if not shares:
+        if not (shares and _reports(trainer)):
             return "no step showed whether a worker was rejected."
-        faults, basis = _faults(trainer), f"({tally.num_steps} steps measured)"
-        said = {
-            w: f"was rejected in {_percent(shares[w])} of steps {basis}" for w in tally.outliers()
-        }
-        sent = {
-            worker: f"sent gradients that were {text}" for worker, text in faults.suspects().items()
-        }
-        far = {
-            worker: f"was farther from the aggregate than {_percent(share)} of the others "
-            f"in {tally.num_measured} measurements"
-            for worker, share in tally.far_away().items()
-        }
-        deviating = self._deviating(trainer)
-        for other in (sent, deviating, {} if said or sent or deviating else far):
-            said |= {worker: text for worker, text in other.items() if worker not in said}
-        if said:
-            advice = _advice(trainer) if deviating or far.keys() - sent.keys() else ADVICE
-            return _listed({self._name(w): text for w, text in said.items()}) + f". {advice}"
+        said = {w: f"sent gradients that were {x}" for w, x in _faults(trainer).suspects().items()}
+        for worker in tally.outliers():
+            share = _percent(shares[worker])
+            said[worker] = f"was rejected in {share} of steps ({tally.num_steps} steps measured)"
+        included = {w: text for w, text in self._deviating(trainer).items() if w not in said}
+        for worker, nearer in ({} if said or included else tally.far_away()).items():
+            included[worker] = (
+                f"was farther from the aggregate than {_percent(nearer)} of the others"
+            )
+        if found := {self._name(worker): text for worker, text in (said | included).items()}:
+            return _listed(found) + f". {_advice(trainer) if included else ADVICE}"
         if len(shares) < 3:
             return "distances cannot single out a worker among fewer than three."
         num_compared = max(self._num_compared, tally.num_measured)
-        if num_compared < (enough := max(ENOUGH_STEPS, round(3 / (1 - faults.beta)))):
-            return "the workers cannot be judged." + self.too_few(trainer, num_compared, enough)
+        if num_compared < (enough := max(ENOUGH_STEPS, round(3 / (1 - _faults(trainer).beta)))):
+            remedy = self.too_few(trainer, num_compared, enough) if tally.num_measured else ""
+            return f"the workers cannot be judged in fewer than {enough} compared steps." + remedy
         rejections = f"; none was rejected in more than {_percent(max(shares))}" * any(shares)
         return f"no worker stands out in the {num_compared} steps compared{rejections}."
 

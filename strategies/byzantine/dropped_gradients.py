@@ -57,8 +57,8 @@ class DroppedGradients:
             self._warn_once(
                 "dropped",
                 f"The gradients of workers {list(report.dropped)} are not finite and were dropped. That is more "
-                f"than num_byzantine={self._num_byzantine}, so the rule's guarantee no longer holds. The first is from "
-                f"{first} in step {report.step}, and may be a bad batch. "
+                f"than num_byzantine={self._num_byzantine}, so the rule's guarantee no longer holds. "
+                f"This is step {report.step}, on {first}; one bad batch can cause it. "
                 "A value that is too large for the rule counts as not finite.",
             )
 

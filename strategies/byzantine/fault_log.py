@@ -116,7 +116,7 @@ class FaultLog:
         elif self._has_scaler and name in events.get("non-finite", ()):
             advice = " These may be overflows, which a run with `num_byzantine=0` would cure."
         elif not self.num_byzantine and name in events.get("huge", ()):
-            advice = " With `num_byzantine=1`, a robust rule excludes such gradients."
+            advice = " Set `num_byzantine` to exclude also those that do not overflow."
         return self._sentence(name) + action(f" Check its data and hardware.{advice}")
 
     def latest(self) -> list[str]:
