@@ -1,7 +1,8 @@
 """Plant faults on one of four real ranks: is it named, when, and what becomes of the loss? Clean runs are the controls.
 
 Each run trains a 64-32-10 network on digits, with `ByzantineMonitor` at its defaults, or with DDP. A rank counts as
-named if a warning or a closing message says to check it. The full tables take about 25 CPU minutes.
+named if a warning or a closing message says to check it, and as listed if the closing message or an error gives its
+faults without that verdict. The full tables take about 25 CPU minutes.
 
     python benchmarks/faulty_ranks.py --output docs/results
 """
@@ -164,7 +165,7 @@ class Handler(logging.Handler):
 
 
 def run(setting: Setting) -> dict[str, Any]:
-    """Return the held-out loss, the step after which each rank was named, and the ranks in an error."""
+    """Return the held-out loss, the step after which each rank was named, and the ranks that were only listed."""
     processes: dict[str, Any] = {"start_method": START_METHOD, "timeout": timedelta(seconds=120)}
     f, plugins = setting.num_byzantine, None
     if "float16" in setting.conditions:  # the scale grows often, so that there are overflows
@@ -201,8 +202,7 @@ def run(setting: Setting) -> dict[str, Any]:
     return {
         "loss": float(f"{loss:.4g}") if math.isfinite(loss) else None,
         "named": named,
-        "dropped": next((step for step, text in said if "were dropped" in text), None),
-        "in_error": _ranks_in(error),
+        "listed": _ranks_in(" ".join([error, *(text for _, text in said if "too rare" in text)])),
     }
 
 
@@ -222,7 +222,7 @@ def _verdict(result: dict[str, Any]) -> str:
     others = "".join(f"; **rank {rank}**" for rank in named if rank != faulty)
     if faulty in named:
         return f"{named[faulty]}{others}"
-    return ("in the error" if faulty in result["in_error"] else "no") + others
+    return ("listed" if faulty in result["listed"] else "no") + others
 
 
 def _markdown(rows: list[list[str]]) -> str:

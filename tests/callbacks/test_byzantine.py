@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import warnings
 from functools import partial
 
 import numpy as np
@@ -52,6 +53,7 @@ class Large(Callback):
 @pytest.mark.ranks
 @pytest.mark.parametrize("rule", ["filter", "krum", "median", "nnm+trmean"])
 @pytest.mark.filterwarnings("ignore:Gradients are still local")  # `Large` edits them on purpose
+@pytest.mark.filterwarnings("ignore:The gradient of rank 3")
 def test_the_wrong_rank_stands_out_in_what_is_logged(tmp_path, rule):
     num_byzantine = 0 if rule == "krum" else 1
     of = ByzantineStrategy(rule, num_byzantine, **FORK)
@@ -72,17 +74,16 @@ def test_the_wrong_rank_stands_out_in_what_is_logged(tmp_path, rule):
 
 
 def fit(folder, of, callback, ranks=4):
-    """What a rank of torchrun does, with what the monitor says at the end."""
+    """What a rank of torchrun does, with what the monitor says at the end, and the warnings."""
 
     def work(rank):
         quiet = trainer(folder, devices=ranks, strategy=of(), callbacks=[callback],
                         use_distributed_sampler=False)  # fmt: skip
         module = Regression(sgd)
-        try:
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.filterwarnings("always", ".*Check (its|the) data")
             quiet.fit(module, loader(ranks))
-        except UserWarning as warning:  # warnings are errors here
-            return str(warning)
-        return callback.describe_end(quiet, module)
+        return callback.describe_end(quiet, module), [str(each.message) for each in caught]
 
     return work
 
@@ -93,20 +94,17 @@ def nonfinite():
 
 
 @pytest.mark.ranks
-def test_the_line_at_the_end_names_rank_host_and_share(tmp_path):
-    outcomes = run_as_torchrun(fit(tmp_path, nonfinite, monitor()), 4, tmp_path)
+def test_warnings_and_the_line_at_the_end_name_rank_host_and_share(tmp_path):
+    callback = monitor(alarm_share=0.5, horizon=5)
+    outcomes = run_as_torchrun(fit(tmp_path, nonfinite, callback), 4, tmp_path)
     steps = 2 * NUM_BATCHES
     expected = f"rank 3 on host {HOST} was rejected in 100 % of steps ({steps} steps measured)."
     expected += " Check the data and hardware of the workers named."
-    assert [outcome.result for outcome in outcomes] == [expected] * 4, outcomes[0].error
-
-
-@pytest.mark.ranks
-def test_an_alarm_is_raised_once_a_rank_is_rejected_in_most_steps(tmp_path):
-    callback = monitor(alarm_share=0.5, horizon=5)
-    outcomes = run_as_torchrun(fit(tmp_path, nonfinite, callback), 4, tmp_path)
-    expected = f"rank 3 on host {HOST} was rejected in 100 % of the last 5 steps. Check its data,"
-    assert str(outcomes[0].result).startswith(expected)
+    assert [outcome.result[0] for outcome in outcomes] == [expected] * 4, outcomes[0].error
+    assert [text.split(" Check its data")[0] for text in outcomes[0].result[1]] == [
+        f"The gradient of rank 3 on host {HOST} (cpu) was non-finite in 4 steps, first in step 0.",
+        f"rank 3 on host {HOST} was rejected in 100 % of the last 5 steps.",
+    ]
 
 
 @pytest.mark.ranks
@@ -114,7 +112,7 @@ def test_honest_ranks_raise_no_alarm(tmp_path):
     # With two samples per batch the filter takes one for an outlier now and then, but no rank most of the time.
     of = partial(ByzantineStrategy, "filter", 1, **{**FORK, "start_method": "popen"})
     outcomes = run_as_torchrun(fit(tmp_path, of, monitor(alarm_share=0.5, horizon=5)), 4, tmp_path)
-    assert "Check its data" not in str(outcomes[0].result), outcomes[0].error
+    assert outcomes[0].result[1] == [], outcomes[0].error
 
 
 @pytest.mark.ranks
@@ -131,6 +129,7 @@ def test_micro_batches_are_named_too(tmp_path):
 
 
 @pytest.mark.ranks
+@pytest.mark.filterwarnings("ignore:The gradient of rank 1")
 def test_ranks_of_several_micro_batches_are_summed_up(tmp_path):
     of = ByzantineStrategy("filter", 2, workers="both", attack=NonFinite(), byzantine_ranks=[1],
                            **FORK)  # fmt: skip

@@ -53,6 +53,7 @@ def test_robustness_ends_where_every_rank_has_classes_of_its_own():
 
 
 @pytest.mark.ranks
+@pytest.mark.filterwarnings("ignore:The gradient of rank")
 def test_the_code_still_makes_a_number_of_the_table(ranks):
     setting = ranks.Setting("iid", "NaN", "filter", 4, 1)
     with torch.random.fork_rng():

@@ -57,6 +57,7 @@ def test_accumulation_and_clipping_as_ddp_does(tmp_path, workers):
 
 @pytest.mark.ranks
 @pytest.mark.parametrize("attack", [NonFinite("nan"), NonFinite("inf"), ConstantAttack(1e30)])
+@pytest.mark.filterwarnings("ignore:The gradient of rank")
 def test_a_rank_that_is_dropped_leaves_the_mean_of_the_others(tmp_path, attack):
     # The filter expects no further wrong rank then, and is the mean.
     run = Run(tmp_path, byzantine("filter", 1, attack=attack, byzantine_ranks=[2]), ranks=4)
@@ -72,7 +73,7 @@ def test_more_broken_ranks_than_expected_are_dropped_with_a_warning(tmp_path):
         Exception, match=r"not finite and were dropped\. That is more than num_byzantine=0"
     ):
         Run(tmp_path / "raised", strategy())  # warnings are errors here
-    run = Run(tmp_path / "warned", strategy(), callbacks=[Silent("The gradients of workers")])
+    run = Run(tmp_path / "warned", strategy(), callbacks=[Silent("The gradients? of")])
     assert_follows(run, simulate(2, lambda rows: rows[0]))
 
 

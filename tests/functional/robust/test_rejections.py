@@ -3,12 +3,22 @@
 from __future__ import annotations
 
 import math
+import random
+from functools import cache
 
+import numpy as np
 import pytest
 import torch
+from scipy.spatial.distance import cdist
 from scipy.stats import binom
 
-from lightning_sgd.functional.robust.rejections import RejectionTally, rejected, stand_out
+from lightning_sgd.functional.robust.rejections import (
+    RejectionTally,
+    concentrated,
+    deviations,
+    rejected,
+    stand_out,
+)
 
 NAN = math.nan
 
@@ -105,3 +115,51 @@ def test_a_small_difference_in_a_long_training_names_nobody():
     assert tally.outliers() == []
     tally.counts = [130, 180, 140, 450]
     assert tally.outliers() == [3]
+
+
+@pytest.mark.parametrize(("num_workers", "needed"), [(2, 7), (3, 5), (4, 4), (8, 3), (64, 3)])
+def test_events_that_fall_on_random_workers_rarely_name_one(num_workers, needed):
+    # All k events fall on one worker with probability n^(1 - k), which must be below 2%.
+    others = [0] * (num_workers - 1)
+    assert (concentrated([needed - 1, *others]), concentrated([needed, *others])) == ([], [0])
+    rng, judge, num_named = random.Random(0), cache(concentrated), 0
+    for _ in range(500):
+        counts, is_named = [0] * num_workers, False
+        for _ in range(20):
+            counts[rng.randrange(num_workers)] += 1
+            is_named |= bool(judge(tuple(sorted(counts))))
+        num_named += is_named
+    assert num_named <= 20  # 2.5% and two standard deviations
+
+
+def test_many_events_name_only_large_differences():
+    assert concentrated([1000, 1000, 2500, 1000]) == []
+    assert concentrated([10, 10, 100, 10]) == [2]
+    assert concentrated([50, 0, 50, 0]) == [0, 2]
+    assert concentrated([50, 50, 50, 0]) == []
+
+
+def test_deviations_are_those_of_scipys_distances():
+    rng, kept, totals = np.random.default_rng(0), [0, 1, 3, 4, 5, 6], np.zeros(2)
+    for _ in range(50):
+        rows = (1 + rng.normal(size=(7, 6))) * rng.choice([1, 1, 1, 1, -1, 5], size=(7, 1))
+        rows[2] = NAN
+        shifted = torch.tensor(rows - rows[0])
+        got = deviations(shifted @ shifted.T, np.linalg.norm(rows, axis=1).tolist(), kept)
+        distances = cdist(rows[kept], rows[kept])
+        cosines = 1 - cdist(rows[kept], rows[kept], "cosine")
+        typical = [np.median(np.delete(distances[i], i)) for i in range(6)]
+        expected = np.zeros((2, 7))
+        for i, worker in enumerate(kept):
+            rest = np.delete(np.delete(cosines, i, 0), i, 1)[np.triu_indices(5, 1)]
+            expected[0, worker] = typical[i] > 2 * sorted(typical)[2]
+            expected[1, worker] = np.delete(cosines[i], i).mean() < -0.1 < 0.1 < rest.mean()
+        assert list(got.values()) == expected.tolist()
+        totals += expected.sum(axis=1)
+    assert totals.min() > 10
+
+
+def test_one_outlier_in_a_momentum_is_not_frequent():
+    tally = RejectionTally(50, 50, [0, 0, 25, 0])
+    assert (tally.frequent(0.03, beta=0.0), tally.frequent(0.03, beta=0.9)) == ([2], [])
+    assert RejectionTally(50, 600, [30, 90, 30, 30]).frequent(0.03, beta=0.0) == []

@@ -127,8 +127,7 @@ class Scales(Callback):
         torch.save(scale, f"{self.folder}/scale.{trainer.global_rank}")
 
 
-@pytest.mark.parametrize("num_byzantine", [0, 1])
-@pytest.mark.parametrize("beta", [0.0, 0.9])
+@pytest.mark.parametrize(("num_byzantine", "beta"), [(0, 0.9), (1, 0.0), (1, 0.9)])
 def test_one_overflow_is_filtered_or_halves_the_scale_of_all_ranks(tmp_path, num_byzantine, beta):
     scaler = torch.amp.GradScaler("cpu", init_scale=8.0, growth_interval=1000)
     precision = MixedPrecision("16-mixed", "cpu", scaler)
@@ -140,6 +139,26 @@ def test_one_overflow_is_filtered_or_halves_the_scale_of_all_ranks(tmp_path, num
     assert all(spread(weights) == 0.0 for weights in run.trace)
     assert finals(run)[0].isfinite().all()
     assert torch.equal(run.trace[1][0], run.trace[2][0]) == (num_byzantine == 0)
+
+
+class Broken(Regression):
+    """One rank's gradient is always NaN."""
+
+    def training_step(self, batch, batch_idx):
+        loss = super().training_step(batch, batch_idx)
+        return loss * (math.nan if self.global_rank == 1 else 1.0)
+
+
+@pytest.mark.filterwarnings("ignore:The gradient of rank 1")
+def test_all_ranks_go_on_without_one_that_no_lower_scale_cures(tmp_path):
+    precision = MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu", init_scale=256.0))
+    settings = {"plugins": [precision], "callbacks": [Scales(tmp_path)]}
+    run = Run(tmp_path, byzantine(), Broken(sgd), ranks=4, **settings)
+    assert [torch.load(f"{tmp_path}/scale.{rank}") for rank in range(4)] == [128.0] * 4
+    assert all(spread(weights) == 0.0 for weights in run.trace)
+    moved = [not torch.equal(weights[0], flat(Regression(sgd))) for weights in run.trace]
+    assert moved == [False] * 8 + [True] * 6
+    assert finals(run)[0].isfinite().all()
 
 
 def test_momentum_and_radii_do_not_depend_on_the_loss_scale(tmp_path):

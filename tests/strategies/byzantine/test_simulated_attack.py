@@ -47,6 +47,7 @@ pytestmark = [
     ],
     ids=lambda attack: f"{type(attack).__name__}-{attack.scope}",
 )
+@pytest.mark.filterwarnings("ignore:The gradient of rank")
 def test_replicas_stay_equal_under_every_attack(tmp_path, rule, attack):
     strategy = byzantine(rule, 1, attack=attack, byzantine_ranks=[1], worker_momentum=0.9)
     run = Run(tmp_path, strategy, ranks=4, max_epochs=1)

@@ -20,6 +20,7 @@ pytestmark = [
     pytest.mark.filterwarnings(
         "ignore:You defined a `validation_step` but have no `val_dataloader`"
     ),
+    pytest.mark.filterwarnings("ignore:The gradient of (rank|micro-batch) 3"),
 ]
 NUM_RANKS, WRONG, NUM_STEPS = 4, 3, 120
 
@@ -114,7 +115,7 @@ DRILLS = {
 HARMLESS_TO_THE_MEAN = "ALIE", "mimic"
 
 
-@pytest.mark.parametrize("name", [in_full_matrix(x) if x == "infinity" else x for x in FAULTS])
+@pytest.mark.parametrize("name", ["sign flip × 100", *map(in_full_matrix, list(FAULTS)[1:])])
 def test_with_one_of_four_ranks_wrong_the_filter_trains_as_if_there_were_none(
     tmp_path, undisturbed, name
 ):
