@@ -121,9 +121,8 @@ class FaultLog:
 
     def latest(self) -> list[str]:
         """Return a sentence on each worker that had a fault, starting with the latest."""
-        events = [
-            (x[2], name) for seen in self.evidence.events.values() for name, x in seen.items()
-        ]
+        kinds = self.evidence.events.values()
+        events = [(seen[name][2], name) for seen in kinds for name in self._names if name in seen]
         return list(dict.fromkeys(self._sentence(name) for _, name in sorted(events, reverse=True)))
 
     def conclusion(self) -> str:

@@ -193,7 +193,7 @@ def test_another_host_does_not_inherit_the_faults():
             first.note(rule.report, optimizer, ())
     second.evidence = first.evidence
     assert first.suspects() == {2: "non-finite in 4 steps, first in step 0"}
-    assert second.suspects() == {}
+    assert (second.suspects(), second.conclusion()) == ({}, "")
 
 
 @pytest.mark.parametrize(
