@@ -61,9 +61,9 @@ class ByzantineMonitor(Monitor):
     tenth of the median weight. For rules without weights, and rules such as Krum that give most workers zero weight,
     the criterion is a distance above three times the median; then only measured steps count.
 
-    The closing message names workers that were rejected significantly more often than by chance and twice as often as
-    the median worker. Whatever the rule rejects, it also names those whose gradients are often far from the others, or
-    opposed to them. For rules without weights, it names those significantly far from the aggregate.
+    The closing message names workers that were rejected significantly more often than by chance, and far more often
+    than the median worker. Whatever the rule rejects, it also names those whose gradients are often far from the
+    others, or opposed to them. For rules without weights, it names those significantly far from the aggregate.
 
     A rank that was rejected in ``alarm_share`` of the last ``horizon`` steps, and at least twice as often as the median
     rank, is named once in a warning, with its host. So is one that is often far or opposed, which is checked every

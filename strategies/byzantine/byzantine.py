@@ -483,8 +483,8 @@ class ByzantineStrategy(GradientAggregationStrategy):
         curable = self.faults.may_overflow(len(columns))
         plan = sharded.decide(columns, absent, previous, self._sums, replica.num_steps, curable)
         overflows = sharded.overflows(curable) if isinstance(plan, NoResult) else []
-        if self.faults.note(sharded.report, replica.index, overflows):
-            self._drop_warnings.name_suspects()
+        if found := self.faults.note(sharded.report, replica.index, overflows):
+            self._drop_warnings.name_suspects(was_dropped=found <= {*sharded.report.dropped})
         if isinstance(plan, NoResult):
             if self.has_scaler and (overflows or not plan.faulty):
                 self._note_skip(sharded.report, overflows, replica.num_steps)

@@ -20,8 +20,11 @@ class DroppedGradients:
         self._faults, self._num_byzantine, self._num_idle = faults, faults.num_byzantine, 0
         self._warned: set[str | int] = set()
 
-    def name_suspects(self) -> None:
-        """Warn of the workers that have too many faults."""
+    def name_suspects(self, *, was_dropped: bool = True) -> None:
+        """Warn of the workers that have too many faults, and of a huge gradient that the rule does not expect."""
+        if not (was_dropped or self._num_byzantine):
+            consequence = "With num_byzantine=0 it is not dropped. One bad batch can cause it."
+            self._warn_once("kept", f"{self._faults.latest()[0].strip()} {consequence}")
         for unit in self._faults.suspects():
             self._warn_once(unit, self._faults.accusation(unit).strip())
 

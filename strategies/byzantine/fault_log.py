@@ -53,18 +53,18 @@ class FaultLog:
         names = self.names(range(num_workers), num_workers) if self._has_scaler else []
         return [worker for worker, name in enumerate(names) if name not in self.evidence.incurable]
 
-    def note(self, report: StepReport, optimizer: int, overflows: Collection[int]) -> bool:
-        """Count the faults of a step, apart from the ``overflows`` that skip it; return whether there were any."""
+    def note(self, report: StepReport, optimizer: int, overflows: Collection[int]) -> set[int]:
+        """Count the faults of a step, apart from the ``overflows`` that skip it, and return their workers."""
         names = self.names(range(report.num_workers), report.num_workers)
         self._names |= dict.fromkeys(names)
         norms = [math.nan if w in report.faulty else x for w, x in enumerate(report.norms)]
         huge = find_huge(norms, self.evidence.norms.setdefault(str(optimizer), []), self.beta)
         # What happens to most workers has its cause in the weights, or in the loss scale.
-        found = {*huge, *report.faulty} - {*overflows} if report.is_mostly_finite else ()
+        found = {*huge, *report.faulty} - {*overflows} if report.is_mostly_finite else set()
         for worker in sorted(found):
             kind = "huge" if math.isfinite(report.norms[worker]) else "non-finite"
             self._count(kind, names[worker], report.step or 0)
-        return bool(found)
+        return found
 
     def note_overflow(self, report: StepReport, overflows: Collection[int], scale: float) -> float:
         """Follow a skipped step. If the loss scale has fallen in vain, return its earlier value, and otherwise 0."""

@@ -242,11 +242,12 @@ class RejectionTally:
         return {worker: means[worker] for worker in range(num) if num * chances[worker] < 0.01}
 
     def outliers(self) -> list[int]:
-        """List the workers that were rejected too often for chance and twice as often as the median worker."""
+        """List the workers that were rejected too often for chance, and far more often than the median worker."""
         # In a long training chance excludes small differences, too, and these come from honest workers' own data.
         shares = self.shares()
         certain = stand_out(self.counts, self.num_steps)
-        return [worker for worker in certain if _is_much(shares[worker], shares)]
+        # A mildly skewed shard is rejected in up to a fifth of the steps, and up to four times as often as others.
+        return [w for w in certain if _is_much(shares[w], shares, 2 if shares[w] >= 0.3 else 5)]
 
     def frequent(self, usual: float, beta: float) -> list[int]:
         """List the workers that were flagged more often than ``usual`` and chance allow, and four times the others.
@@ -274,8 +275,8 @@ class RejectionTally:
         return [worker for worker in often if _is_much(self.recent[worker], self.recent)]
 
 
-def _is_much(share: float, shares: Sequence[float]) -> bool:
-    """Tell whether a fraction of steps is at least twice that of the median worker."""
+def _is_much(share: float, shares: Sequence[float], factor: int = 2) -> bool:
+    """Tell whether a fraction of steps is at least ``factor`` times that of the median worker."""
     usual = float(torch.tensor(shares).median())
     # A rule such as Krum rejects most workers in every step; then it has to be all steps.
-    return share > usual and share >= min(2 * usual, 1.0)
+    return share > usual and share >= min(factor * usual, 1.0)

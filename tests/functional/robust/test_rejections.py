@@ -113,6 +113,10 @@ def test_a_small_difference_in_a_long_training_names_nobody():
     tally.num_steps = 1000
     tally.counts = [130, 180, 140, 150]
     assert tally.outliers() == []
+    tally.counts = [80, 190, 40, 50]  # of mildly skewed shards
+    assert tally.outliers() == []
+    tally.counts = [10, 190, 5, 10]
+    assert tally.outliers() == [1]
     tally.counts = [130, 180, 140, 450]
     assert tally.outliers() == [3]
 

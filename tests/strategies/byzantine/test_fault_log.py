@@ -100,11 +100,15 @@ def test_a_value_too_large_for_the_rule_is_dropped_like_an_infinite_one(fit, rul
 def test_a_huge_gradient_that_the_rule_can_compute_with_is_applied(fit):
     run = fit(of_worker_2(1e6, every=6), 6)
     torch.testing.assert_close(run.weight, -LR * 1e6 * ROWS[5, 2] / 4, rtol=0, atol=2)
+    assert "first in step 5. With num_byzantine=0 it is not dropped" in run.warned
     assert "micro-batch 2 was huge in 1 step, first in step 5. That is too rare" in run.said
 
 
 def test_the_error_of_a_ruined_run_names_the_cause(fit):
-    with pytest.raises(ValueError, match="micro-batch 2 was huge in 1 step, first in step 5"):
+    with pytest.raises(
+        ValueError,
+        match=r"gradient\. The gradient of micro-batch 2 was huge in 1 step, first in step 5\. Lower",
+    ):
         fit(lambda step, worker, _: NAN if step > 5 else 1e9 if (step, worker) == (5, 2) else 1)
 
 

@@ -1,0 +1,52 @@
+"""The table of planted faults under ByzantineStrategy: what the card says of it, and a few short rows on real ranks."""
+
+from __future__ import annotations
+
+import importlib
+import json
+
+import pytest
+
+
+@pytest.fixture
+def lab(monkeypatch, root):
+    monkeypatch.syspath_prepend(str(root))
+    return importlib.import_module("benchmarks.faulty_ranks")
+
+
+def test_the_card_summarizes_the_published_runs(lab, root):
+    runs = json.loads((root / "docs/results/faulty_ranks.json").read_text("utf-8"))
+    results = dict(zip(lab.settings(), runs, strict=True))
+    for name, text in lab.tables(results).items():
+        assert (root / f"docs/results/{name}.md").read_text("utf-8") == text
+    limit = 1.08 * results[lab.Setting(None)]["loss"]
+    ddp = {s: x["loss"] for s, x in results.items() if s.num_byzantine is None and s.fault}
+    harmful = [s for s, loss in ddp.items() if loss is None or loss > limit]
+    default, tolerant = (
+        sum(list(results[lab.Setting(f, s.fault, s.rate)]["named"]) == ["2"] for s in harmful)
+        for f in (0, 1)
+    )
+    controls = [x for s, x in results.items() if s.num_byzantine is not None and not s.fault]
+    assert [x["named"] for x in controls] == [{}] * 20
+    assert all(set(x["named"]) <= {"2"} for x in runs)
+    card = " ".join((root / "docs/methods/byzantine.md").read_text("utf-8").split())
+    assert f"Of {len(ddp)} faults planted on one of four ranks, {len(harmful)} raised" in card
+    assert f"named in {default} of these at the defaults, and in all {tolerant} with" in card
+
+
+@pytest.mark.ranks
+@pytest.mark.drill  # the ranks redirect their warnings and logs
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.parametrize(
+    ("arguments", "named"),
+    [
+        ((0, "highest exponent bit", 0.1), ["2"]),
+        ((1, "NaN", 0.1), ["2"]),
+        ((0, "wrong labels", 1.0), ["2"]),
+        ((1, "", 0.0, ("float16", "hard batches", "skewed shards")), []),
+    ],
+)
+def test_short_rows_name_the_faulty_rank_alone(lab, arguments, named):
+    result = lab.run(lab.Setting(*arguments, num_steps=100))
+    assert list(result["named"]) == named
+    assert result["loss"] < 1  # 2.3 at the start
