@@ -108,6 +108,7 @@ def test_warnings_and_the_line_at_the_end_name_rank_host_and_share(tmp_path):
 
 
 @pytest.mark.ranks
+@pytest.mark.full_matrix
 def test_honest_ranks_raise_no_alarm(tmp_path):
     # With two samples per batch the filter takes one for an outlier now and then, but no rank most of the time.
     of = partial(ByzantineStrategy, "filter", 1, **{**FORK, "start_method": "popen"})
