@@ -19,7 +19,7 @@ def test_the_card_summarizes_the_published_runs(lab, root):
     results = dict(zip(lab.settings(), runs, strict=True))
     for name, text in lab.tables(results).items():
         assert (root / f"docs/results/{name}.md").read_text("utf-8") == text
-    limit = 1.08 * results[lab.Setting(None)]["loss"]
+    limit = 1.1 * results[lab.Setting(None)]["loss"]
     ddp = {s: x["loss"] for s, x in results.items() if s.num_byzantine is None and s.fault}
     harmful = [s for s, loss in ddp.items() if loss is None or loss > limit]
     default, tolerant = (
