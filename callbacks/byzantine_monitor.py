@@ -262,8 +262,9 @@ class ByzantineMonitor(Monitor):
             return "distances cannot single out a worker among fewer than three."
         num_compared = max(self._num_compared, tally.num_measured)
         if num_compared < (enough := max(ENOUGH_STEPS, round(3 / (1 - _faults(trainer).beta)))):
-            remedy = self.too_few(trainer, num_compared, enough) if tally.num_measured else ""
-            return f"the workers cannot be judged in fewer than {enough} compared steps." + remedy
+            why = f" It could compare {num_compared} of the steps, too few to show a difference."
+            why = self.too_few(trainer, num_compared, enough) if tally.num_measured else why
+            return "the workers cannot be judged." + why
         rejections = f"; none was rejected in more than {_percent(max(shares))}" * any(shares)
         return f"no worker stands out in the {num_compared} steps compared{rejections}."
 
