@@ -75,7 +75,7 @@ class ByzantineMonitor(Monitor):
     Args:
         every_n_steps: Optimizer steps between measurements; 50 by default.
         every_n_epochs: Epochs between measurements, instead of ``every_n_steps``.
-        alarm_share: Fraction of rejected steps at which a rank is reported; null disables all warnings.
+        alarm_share: Fraction of rejected steps at which a rank is reported; null disables the monitor's warnings.
         horizon: Number of recent steps over which rejections are counted.
         max_overhead: Largest fraction of training time spent measuring; the interval is stretched to fit; null
             never stretches it.
