@@ -212,7 +212,7 @@ def _ranks_in(message: str) -> list[str]:
 
 def settings() -> list[Setting]:
     """Return all runs of the tables."""
-    faults = [Setting(f, *each) for *each, f in product(FAULTS, RATES, (None, 0, 1))]  # type: ignore[arg-type]  # a fault and a rate
+    faults = [Setting(f, fault, rate) for fault, rate, f in product(FAULTS, RATES, (None, 0, 1))]
     clean = [Setting(f, "", 0.0, each, seed) for each, f, seed in product(CONTROLS, (0, 1), (0, 1))]
     return [Setting(None), *faults, *clean]
 

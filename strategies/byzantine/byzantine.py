@@ -110,7 +110,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
         workers: What counts as a worker: each ``rank``, each ``micro_batch`` of ``accumulate_grad_batches`` (single
             device only), or ``both``, each micro-batch of each rank.
         nonfinite: What happens when more than ``num_byzantine`` gradients are not finite, or too large for the rule:
-            ``drop`` them all and warn, or ``raise``. A GradScaler first skips steps, until its scale falls 100-fold.
+            ``drop`` them all and warn, or ``raise``. A GradScaler first skips steps, until its scale is 1 or less.
         attack: Simulated attack: what the workers in ``byzantine_ranks`` send instead of their gradients.
         byzantine_ranks: Ranks that carry out the simulated attack; on one device, micro-batches.
         buffers: How to combine floating-point buffers, such as batch norm statistics, for evaluation and

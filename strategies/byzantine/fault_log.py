@@ -18,7 +18,7 @@ class Evidence:
     Attributes:
         events: Count, first and last step, by kind and name.
         streaks: The steps and loss scales of a worker's overflows, while it had one in every skipped step.
-        incurable: Those that stayed non-finite at a far lower loss scale.
+        incurable: Those that stayed non-finite at a far lower loss scale, of at most 1.
         norms: The state of ``find_huge``, by optimizer.
     """
 
@@ -75,7 +75,8 @@ class FaultLog:
             # If the scale has grown again, it did cure the last overflow.
             streak = streak if streak and scale < streak[-1][1] else []
             self.evidence.streaks[name] = streak = [*streak, [report.step or 0, scale]]
-            if streak[0][1] > HUGE * scale:
+            # An honest worker may have a far larger loss than the others, so the fall alone is no evidence.
+            if scale <= 1 and streak[0][1] > HUGE * scale:
                 self.evidence.incurable.append(name)
                 restored = max(restored, streak[0][1])
                 for step, _ in streak:

@@ -135,21 +135,25 @@ def test_ordinary_runs_accuse_nobody(fit, name):
     assert ACCUSES not in run.warned + run.said
 
 
-def test_an_overflow_lowers_the_scale_until_it_is_cured(fit):
-    run = fit(lambda t, w, s: NAN if w == 2 and s > 2**9 else 1, scaler={"init_scale": 2.0**16})
-    assert run.scale == 2**9
-    torch.testing.assert_close(run.weight, by_hand(lambda step: [0, 1, 2, 3] * (step >= 7)))
+@pytest.mark.parametrize(("start", "cure"), [(16, 9), (16, 0), (6, -1)])
+def test_an_overflow_lowers_the_scale_until_it_is_cured(fit, start, cure):
+    run = fit(
+        lambda t, w, s: NAN if w == 2 and s > 2**cure else 1, scaler={"init_scale": 2.0**start}
+    )
+    assert run.scale == 2**cure
+    assert ACCUSES not in run.warned + run.said
+    torch.testing.assert_close(run.weight, by_hand(lambda t: [0, 1, 2, 3] * (t >= start - cure)))
 
 
-@pytest.mark.parametrize("every", [1, 3])
-def test_a_worker_that_stays_non_finite_no_longer_skips_steps(fit, every):
+@pytest.mark.parametrize(("every", "start", "num_skipped"), [(1, 16, 17), (3, 6, 8)])
+def test_a_worker_that_stays_non_finite_no_longer_skips_steps(fit, every, start, num_skipped):
     def workers_of(step):
         is_faulty = step % every == every - 1
-        return [0, 1, 3] * (step >= 8 * every) if is_faulty else [0, 1, 2, 3]
+        return [0, 1, 3] * (step >= num_skipped * every) if is_faulty else [0, 1, 2, 3]
 
-    run = fit(of_worker_2(NAN, every), scaler={"init_scale": 2.0**16})
+    run = fit(of_worker_2(NAN, every), scaler={"init_scale": 2.0**start})
     torch.testing.assert_close(run.weight, by_hand(workers_of))
-    assert run.scale == 2**15
+    assert run.scale == 2 ** (start - 1)
     assert (
         f"micro-batch 2 was non-finite in {30 // every} steps, first in step {every - 1}"
         in run.said
@@ -158,7 +162,7 @@ def test_a_worker_that_stays_non_finite_no_longer_skips_steps(fit, every):
 
 
 def test_under_a_scaler_the_error_waits_for_the_same_evidence(fit):
-    with pytest.raises(ValueError, match=r"after step 8 workers \[2\]"):
+    with pytest.raises(ValueError, match=r"after step 17 workers \[2\]"):
         fit(of_worker_2(NAN), scaler={"init_scale": 2.0**16}, nonfinite="raise")
 
 

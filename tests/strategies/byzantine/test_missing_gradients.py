@@ -157,7 +157,7 @@ def test_all_ranks_go_on_without_one_that_no_lower_scale_cures(tmp_path):
     assert [torch.load(f"{tmp_path}/scale.{rank}") for rank in range(4)] == [128.0] * 4
     assert all(spread(weights) == 0.0 for weights in run.trace)
     moved = [not torch.equal(weights[0], flat(Regression(sgd))) for weights in run.trace]
-    assert moved == [False] * 8 + [True] * 6
+    assert moved == [False] * 9 + [True] * 5
     assert finals(run)[0].isfinite().all()
 
 
