@@ -32,6 +32,8 @@ from lightning_sgd.functional.precision import accumulation_dtype
 
 MIN_MOMENTUM = 0.4
 """Below this, successive gradients are too far apart to be extrapolated. Nesterov's 0.9 amounts to 0.43."""
+_DECAY, _MAX_SIGNS = 0.98, 20.0
+"""Of the moving sums; and five standard deviations of that of the signs, if the gradients are independent."""
 _HEAVY_BALL = re.compile(
     r"(Paged|Fused|DeepSpeedCPU)?(SGD|RMSprop|AdamW?|Adamax|RAdam|NovoGrad)(\d+bit|Fp8)?"
 )
@@ -101,8 +103,8 @@ class Source(ABC):
         """Return which assumption the steps since the last call have violated, equal on all ranks."""
         return None
 
-    def is_dominated_by_updates(self, trainer: Trainer) -> bool:
-        """Return whether the gradients that it compares differ much because the weights do."""
+    def is_distorted(self, trainer: Trainer, is_small: bool) -> bool:
+        """Return whether the updates distort the estimate, given whether the gradient outweighs its noise."""
         return False
 
     def state_dict(self) -> dict[str, Any]:
@@ -166,8 +168,8 @@ class Successive(Source):
 
     def __init__(self, num_coordinates: int | None) -> None:
         super().__init__(num_coordinates)
-        # Moving sums of the variance of a batch, and of its correction.
-        self._recent = torch.zeros(2)
+        # Moving sums of the variance of a batch, its correction, ‖G‖², the rise of the products, and its sign.
+        self._recent = torch.zeros(5)
 
     def first_step(self, step: int, stride: int) -> int | None:
         """Record runs of steps, each with other coordinates."""
@@ -181,27 +183,37 @@ class Successive(Source):
         if not has_stepped:
             return None
         rows = [*(each.to(row.device) for each in self.rows), row if size else row * math.nan]
-        self.rows = rows[-2:]
+        self.rows = rows[-3:]
         if len(rows) < 3:
             return None
-        terms = successive_terms(rows, momentum_of(trainer), size) * self._weights
+        terms = successive_terms(self.rows, momentum_of(trainer), size) * self._weights
         trace, signal = terms.sum(1)
-        new = torch.stack([trace / max(size, 1), signal - (rows[1] * row * self._weights).sum()])
-        self._recent = 0.98 * upload(self._recent, new.device) + new.nan_to_num(0.0, 0.0, 0.0)
+        products = (torch.stack(rows[:-1]) * (row * self._weights)).sum(1)
+        rises, variance = products[:-1] - products[-1], trace / max(size, 1)
+        new = torch.stack(
+            [variance, signal - products[-1], signal, rises.mean(), rises.sign().mean()]
+        )
+        self._recent = _DECAY * upload(self._recent, new.device) + new.nan_to_num(0.0, 0.0, 0.0)
         return terms
 
-    def is_dominated_by_updates(self, trainer: Trainer) -> bool:
-        """Return whether the correction for the updates is more than a quarter of the variance; a collective."""
-        variance, correction = self._recent.tolist()
-        return bool(reduce_max(trainer, [float(abs(correction) > variance / 4)])[0])
+    def is_distorted(self, trainer: Trainer, is_small: bool) -> bool:
+        """Return whether the correction is large, or the weights oscillate within a few steps; a collective.
+
+        The extrapolation needs products that fall with the lag. At the edge of stability they rise, and it is too low.
+        """
+        variance, correction, signal, rise, signs = self._recent.tolist()
+        oscillates = signs > _MAX_SIGNS and rise > signal / 8
+        is_distorted = oscillates or (is_small and abs(correction) > variance / 4)
+        return bool(reduce_max(trainer, [float(is_distorted)])[0])
 
     def state_dict(self) -> dict[str, Any]:
         return super().state_dict() | {"recent": self._recent.cpu()}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Restore :meth:`state_dict`; checkpoints of 0.3.0 have no moving sums."""
+        """Restore :meth:`state_dict`; checkpoints up to 0.5.0 have fewer moving sums."""
         super().load_state_dict(state_dict)
-        self._recent = state_dict.get("recent", self._recent)
+        recent = state_dict.get("recent", self._recent)
+        self._recent = nn.functional.pad(recent, (0, len(self._recent) - len(recent)))
 
 
 def momentum_of(trainer: Trainer) -> float:

@@ -195,7 +195,7 @@ class NoiseRecorder(Recorder):
         """
         assert self._source is not None
         is_negative = pooled.gradient_sq < -4 * math.sqrt(pooled.var_gradient_sq)
-        is_suspect = is_negative or (is_small and self._source.is_dominated_by_updates(trainer))
+        is_suspect = is_negative or self._source.is_distorted(trainer, is_small)
         if is_suspect and self._source.contradiction:
             self._reject(self._source.contradiction)
         return self._source is not None
