@@ -16,19 +16,17 @@ from lightning_sgd._inputs.validation import expect
 from lightning_sgd._run._message import action, detail
 from lightning_sgd._tensors.distributed import gather_texts
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector
+from lightning_sgd.callbacks._monitoring.gradient_monitor import has_diverged
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
-from lightning_sgd.callbacks._monitoring.recorders.gradient_window import (
-    NUM_STEPS,
-    GradientWindow,
-    gives_votes,
-)
+from lightning_sgd.callbacks._monitoring.norm_findings import Clipping, describe_divergence
+from lightning_sgd.callbacks._monitoring.recorders.gradient_window import NUM_STEPS, GradientWindow
 from lightning_sgd.callbacks._monitoring.step_monitor import Source, StepMonitor
 from lightning_sgd.functional.noise.gradient_sample import GradientSample
 from lightning_sgd.functional.noise.gradient_tail_index import (
     gradient_tail_index,
     successive_tail_index,
 )
-from lightning_sgd.functional.noise.spikes import SPARED, NormHistory
+from lightning_sgd.functional.noise.spikes import NormHistory
 from lightning_sgd.functional.noise.tail_index import SIGMAS
 
 if TYPE_CHECKING:
@@ -84,8 +82,8 @@ class TailIndexMonitor(StepMonitor):
     embeddings, do not bias it. They do bias the pooled indices. The attribute ``verdict`` is ``stable``,
     ``finite variance`` or ``undecided``, and a figure shows the stability profile.
 
-    By default it also follows the gradient norm before clipping. The closing message lists its spikes, and names a
-    value for ``gradient_clip_val``.
+    By default it also follows the gradient norm before clipping. The closing message lists its spikes, names a
+    value for ``gradient_clip_val``, says if most steps were clipped, and gives the step of a divergence.
 
     Cost: by default, one read of the gradient per step, or fewer to fit ``max_overhead``. Extra passes take up to
     ``num_batches`` forward and backward passes per measurement, split over the ranks; to fit ``max_overhead``, a
@@ -135,8 +133,7 @@ class TailIndexMonitor(StepMonitor):
     )
     figure_stem, figure_key, headline = "tail_index", "tail_index/profile", "pooled"
     min_gradients, min_final_gradients, num_sample_copies = 4, 16, 12
-    _clipped_at: float | None = None
-    _can_clip = _is_automatic = True
+    _clipping = Clipping()
 
     def __init__(
         self,
@@ -228,40 +225,25 @@ class TailIndexMonitor(StepMonitor):
             sparse = f" Gradients are sparse ({zeros:.0%} zeros), which biases `tail_index/pooled*` but not this index."
         index = describe_index(alpha, error)
         if clipping := self._describe_clipping(is_heavy=tails == "heavy"):
-            has_spikes = any(norms.spikes for norms in self.gradient_norms.values())
-            more = detail(advice) if has_spikes else advice
-            advice = more + clipping if tails is None else clipping
+            advice = detail(advice) + clipping if tails is None else clipping
         when = detail(f" at step {self.times[-1]}")
         return f"{finding}: {index}" + when + " (Gaussian: 2, Cauchy: 1)." + detail(sparse) + advice
 
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Return what was found, given how the run clips."""
-        self._clipped_at = (
-            trainer.gradient_clip_val if trainer.gradient_clip_algorithm != "value" else None
-        )
-        self._can_clip = not gives_votes(trainer)
-        self._is_automatic = pl_module.automatic_optimization
+        """Return when training diverged, or else what was found, given how the run clips."""
+        self._clipping = Clipping.of(trainer)
+        failed = [each for each in self.gradient_norms.values() if each.failed_at is not None]
+        if failed and has_diverged(pl_module):
+            first = min(failed, key=lambda norms: norms.failed_at or 0)
+            return describe_divergence(first, is_complete=self._source.stride == 1)
         return super().describe_end(trainer, pl_module)
 
     def _describe_clipping(self, is_heavy: bool) -> str:
-        """Return the spikes of each optimizer, and the threshold against them or against heavy tails."""
-        said = ""
-        for index, norms in sorted(self.gradient_norms.items()):
-            value = norms.clip_value
-            if value is None or not (norms.spikes or is_heavy):
-                continue
-            of = f" of optimizer {index}" if len(self.gradient_norms) > 1 else ""
-            count = "once" if norms.num_spikes == 1 else f"{norms.num_spikes} times"
-            spikes = f" The gradient norm{of} spiked {count}." if norms.spikes else ""
-            said += detail(f" The gradient norm{of} {describe_spikes(norms)}.", spikes)
-            if self._clipped_at and self._clipped_at <= value:
-                said += action(f" Keep `gradient_clip_val={self._clipped_at:g}`.")
-            elif self._can_clip:
-                verb = "Set" if norms.spikes else "If the loss spikes, set"
-                where = "" if self._is_automatic else " in `self.clip_gradients`"
-                spared = f"{SPARED:.0%} of the {'other ' if norms.spikes else ''}steps"
-                clip = f" {verb} `gradient_clip_val={value:g}`{where}"
-                said += action(f"{clip}, which leaves {spared} unclipped.", f"{clip}.")
+        """Return what each optimizer's norms say about clipping."""
+        said, histories = "", self.gradient_norms
+        for index, norms in sorted(histories.items()):
+            of = f" of optimizer {index}" if len(histories) > 1 else ""
+            said += self._clipping.describe(norms, index, of, is_heavy)
         if said and (recorder := self.recorder) and recorder.num_recorded < recorder.num_steps:
             said += detail(" Some steps were not read; `max_overhead=None` reads all.")
         return said
@@ -341,21 +323,6 @@ class TailIndexMonitor(StepMonitor):
 
 def _index_or_nan(alpha: float) -> float:
     return alpha if 0 < alpha <= MAX_INDEX else math.nan
-
-
-def describe_spikes(norms: NormHistory) -> str:
-    """Return how often the gradient norm spiked, and the steps of the five largest spikes.
-
-    Example:
-        >>> describe_spikes(NormHistory(spikes={70: 25.0, 30: 4.0}, num_spikes=2))
-        'spiked at steps 30, 70, to up to 25 times its median'
-    """
-    if not norms.spikes:
-        return "had no spike"
-    largest = sorted(norms.spikes, key=norms.spikes.__getitem__)[-5:]
-    steps = f"step{'s' * (len(largest) > 1)} {', '.join(map(str, sorted(largest)))}"
-    count = f"{norms.num_spikes} times, most " if norms.num_spikes > len(largest) else ""
-    return f"spiked {count}at {steps}, to up to {norms.spikes[largest[-1]]:.3g} times its median"
 
 
 def describe_index(alpha: float, error: float = math.nan) -> str:

@@ -149,9 +149,9 @@ class GradientMonitor(Monitor):
             step, reason, _ = self.collector.trouble
             lost = f" At step {step} nothing could be measured, because {reason}."
             # Advice from earlier measurements still holds after a float16 overflow, but not after divergence.
-            trained = (p for p in pl_module.parameters() if p.requires_grad)
-            if not all(full_tensor(p.isfinite().all()) for p in trained):
-                return "training diverged." + detail(lost) + " Try a lower learning rate."
+            if has_diverged(pl_module):
+                advice = " Check the data for NaN, or try a lower learning rate."
+                return "training diverged." + detail(lost) + advice
         few = lost or self.too_few(trainer, len(self.history.times))
         if few and not lost and self._keeps_batches(trainer):  # a shorter interval would not help
             needs = f"{self.min_gradients} or more batches of a stream"
@@ -290,3 +290,8 @@ class GradientMonitor(Monitor):
     ) -> None:
         if self.collector.steps is None:
             super()._look_if_affordable(trainer, pl_module, **settings)
+
+
+def has_diverged(module: LightningModule) -> bool:
+    """Return whether a trainable weight is not finite; a collective if weights are sharded."""
+    return not all(full_tensor(p.isfinite().all()) for p in module.parameters() if p.requires_grad)

@@ -20,16 +20,13 @@ from lightning_sgd._tensors.distributed import gather_numbers
 from lightning_sgd.callbacks._monitoring.messages import describe_idle
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.callbacks.hard_sample_monitor.capture import LossCapture, capture_obstacle
-from lightning_sgd.callbacks.hard_sample_monitor.outputs import origins_in, publish
+from lightning_sgd.callbacks.hard_sample_monitor.findings import describe_failures, describe_ranking
+from lightning_sgd.callbacks.hard_sample_monitor.outputs import publish
 from lightning_sgd.callbacks.hard_sample_monitor.table import SampleTable, exchange
 from lightning_sgd.callbacks.priority_sampling import PrioritySampling
-from lightning_sgd.functional.sampling._score_gap import MIN_GAP, score_gap
 
 EXCHANGE_EVERY = 256
 """Most batches whose losses stay on the device."""
-NUM_NAMED = 3
-_MIN_VISITS = 3
-"""Before that, a score mostly tells how early in the run a sample came."""
 
 
 @check_arguments
@@ -40,7 +37,7 @@ class HardSampleMonitor(Monitor):
     training steps: a sample's loss is the one that it would have in a batch of its own. That is checked on the step,
     and a loss for which it fails causes a warning. There is no extra forward pass, no sample is dropped, and training
     is bitwise identical, except that a compiled loss gets a graph break. The closing message names the samples to
-    inspect first, or says that the run was too short to tell.
+    inspect, first those whose loss is not finite. It says if a class is hard as a whole, or the run too short to tell.
 
     :attr:`scores` has one score per index of the training data set. At the end, ``hard_samples.csv`` in the log
     directory lists all samples, hardest first, ``hard_samples.pt`` holds the same as tensors, and ``lightning-sgd
@@ -204,7 +201,7 @@ class HardSampleMonitor(Monitor):
     def conclude(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Write the files, and return the end message. The time budget covers logging only, so it is not named."""
         self._exchange(trainer)
-        if not self._table.counts.any():
+        if not (self._table.counts.any() or self._table.failures):
             problem = self._unsupported or (self._capture and self._capture.problem)
             return describe_idle(problem or "there was no finite loss", was_warned=bool(problem))
         is_trial = getattr(trainer, "fast_dev_run", False) or self._unsupported
@@ -213,43 +210,13 @@ class HardSampleMonitor(Monitor):
 
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Say which samples to inspect, and what makes the ranking doubtful."""
-        table, hardest = self._table, self._table.ranking(NUM_NAMED)
-        scores, origins = table.scores, origins_in(trainer, hardest)
-        own, whole = (", ".join(map(str, each.tolist())) for each in (hardest, origins.indices))
-        if origins.indices[0] < 0:
-            indices = f"{own} of the training data set"
-        elif origins.is_split:
-            indices = f"{whole} of the whole data set" + detail(f" ({own} of the subset)")
-        else:
-            indices = own
-        losses = (
-            f"mean losses up to {scores[hardest[0]]:.3g} against {scores.nanmean():.3g} on average"
-        )
-        visits = table.counts[table.counts > 0]
-        if visits.median() < _MIN_VISITS:
-            said = "the run is too short to tell wrong labels from samples not yet learned"
-            said += (
-                detail(f" ({losses})")
-                + f". Train until each sample has been seen {_MIN_VISITS} times."
-            )
-        else:
-            said = "inspect the hardest samples, first at indices " + indices + "."
-            if score_gap(scores) > MIN_GAP:
-                said += " A group stands out" + detail(f", with {losses}") + ", as wrong labels do."
-            else:
-                said += detail(
-                    f" No gap sets them apart ({losses}), which does not rule out wrong labels."
-                )
-        if (scored := len(visits) / len(scores)) < 0.995:
-            said += detail(
-                f" {scored:.0%} of the samples were scored.", f" {scored:.0%} were scored."
-            )
+        table = self._table
+        said = (describe_failures if table.failures else describe_ranking)(trainer, table)
+        if (scored := int(table.counts.count_nonzero()) / len(table.counts)) < 0.995:
+            printed = "" if table.failures else f" {scored:.0%} were scored."
+            said += detail(f" {scored:.0%} of the samples were scored.", printed)
         if table.num_not_finite:
-            said += (
-                f" {table.num_not_finite} losses were not finite"
-                + detail(", and are left out")
-                + "."
-            )
+            said += detail(f" {table.num_not_finite} losses were not finite, and are left out.")
         if self._capture is not None and self._capture.left_out:  # a warning has said so
             said += detail(f" The scores leave out {self._capture.left_out}.")
         if self._capture is not None and self._capture.assumed_order:
@@ -270,6 +237,7 @@ class HardSampleMonitor(Monitor):
         """Restore the scores."""
         super().load_state_dict(state_dict)
         self._table = SampleTable(**map_leaves(_copy_to_host, state_dict["table"]))
+        self._table.failures = dict(self._table.failures)
         self._loss_history = state_dict.get("loss_history", {})
 
     def __getstate__(self) -> dict[str, Any]:

@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 import math
 import os
-from collections.abc import Iterator, Sized
-from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -15,20 +13,18 @@ import numpy as np
 import torch
 from lightning.fabric.utilities.cloud_io import get_filesystem
 from lightning.pytorch import Trainer
-from torch import Tensor, nn
+from torch import Tensor
 
 from lightning_sgd._capture.row_values import as_array
 from lightning_sgd._run._message import detail, path
 from lightning_sgd._run.log import log_folder, reporting, save_file
-from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._system.commands import HARD_SAMPLES
 from lightning_sgd._system.terminal import printable
 from lightning_sgd._tensors.batches import leaves
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
-from lightning_sgd.callbacks._monitoring.module_state import module_state_kept, training_devices
+from lightning_sgd.callbacks._monitoring.origins import Origins, loading, origins_in, path_in
 from lightning_sgd.callbacks.hard_sample_monitor import _csv_rows
-from lightning_sgd.callbacks.hard_sample_monitor.origins import Origins, origins_of, path_in
 from lightning_sgd.callbacks.hard_sample_monitor.table import SampleTable
 
 if TYPE_CHECKING:
@@ -73,27 +69,6 @@ def publish(trainer: Trainer, table: SampleTable, save_figure: bool) -> str:
     return said
 
 
-def origins_in(trainer: Trainer, indices: Tensor) -> Origins:
-    """Trace samples of the training data set, which may have been replaced since they were scored."""
-    dataset = getattr(trainer.train_dataloader, "dataset", None)
-    origins = Origins(torch.full_like(indices, -1), True, (), None)
-    with reporting(trainer, "Samples cannot be traced to the whole data set"):
-        is_known = isinstance(dataset, Sized) and int(indices.max()) < len(dataset)
-        with _loading(trainer):
-            origins = origins_of(dataset if is_known else None, indices)
-    return origins
-
-
-@contextmanager
-def _loading(trainer: Trainer) -> Iterator[None]:
-    """Undo what loading samples does to random generators and to the loader."""
-    with (
-        random_states_kept(training_devices(trainer)),
-        module_state_kept(nn.Module(), trainer.train_dataloader),
-    ):
-        yield
-
-
 def _index(sample: Sample) -> str:
     is_other = sample.original not in (-1, sample.index)
     return f"{sample.original} ({sample.index} of the subset)" if is_other else str(sample.index)
@@ -112,7 +87,7 @@ def _write_scores(table: SampleTable, folder: str, origins: Origins) -> str:
     files.makedirs(folder, exist_ok=True)
     with files.open(f"{stem}.csv", "wb") as file:
         file.write(f"index,{','.join(columns)}{',path' if origins.files else ''}\n".encode())
-        for part in map(Tensor.numpy, table.ranking().split(ROWS_PER_WRITE)):
+        for part in map(Tensor.numpy, table.ranking(first=table.suspects()).split(ROWS_PER_WRITE)):
             lines = _lines(part, *(x.numpy().take(part) for x in columns.values()))
             if origins.files:
                 cells = (_cell(origins.files[k]) for k in origins.indices[part].tolist())
@@ -155,8 +130,8 @@ def _hardest(trainer: Trainer, table: SampleTable, origins: Origins) -> list[Sam
     tokenizers = (getattr(owner, "tokenizer", None) for owner in owners)
     tokenizer = next((each for each in tokenizers if hasattr(each, "decode")), None)
     samples = []
-    with _loading(trainer):
-        for index in table.ranking(NUM_SHOWN).tolist():
+    with loading(trainer):
+        for index in table.ranking(NUM_SHOWN, table.suspects()).tolist():
             names = (
                 _name(int(x[index]), origins.classes) for x in (table.labels, table.predictions)
             )

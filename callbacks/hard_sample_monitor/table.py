@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -19,6 +19,7 @@ from lightning_sgd.callbacks.hard_sample_monitor.capture import Visits
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
+MAX_FAILURES = 1024
 _CORRECTION = -2
 """In place of an index: the record has a factor for the losses before its batch, and a term or -1 for all."""
 
@@ -35,6 +36,8 @@ class SampleTable:
         num_relabeled: Visits at which a sample had another label than before.
         num_not_finite: Visits that were left out for their loss.
         contributions: Of each term to ``sums``, 4 bytes more per term, while a later batch may correct only some terms.
+        failures: By index, the first batch with a loss that is not finite, for the 1,024 earliest such samples.
+        last_sound: The last batch in which not all losses failed.
     """
 
     sums: Tensor
@@ -44,6 +47,8 @@ class SampleTable:
     num_relabeled: int = 0
     num_not_finite: int = 0
     contributions: Tensor = field(default_factory=lambda: torch.zeros(0, 0, device="cpu"))
+    failures: dict[int, int] = field(default_factory=dict)
+    last_sound: int = -1
 
     @classmethod
     def empty(cls, size: int) -> SampleTable:
@@ -60,12 +65,24 @@ class SampleTable:
         """The mean losses; NaN for samples without one."""
         return self.sums / self.counts
 
-    def ranking(self, limit: int | None = None) -> Tensor:
-        """Return the indices by descending score, those without one last; with a limit, only those with one."""
+    @property
+    def is_ruined(self) -> bool:
+        """Whether no loss is finite any more."""
+        return max(self.failures.values(), default=-1) > self.last_sound
+
+    def suspects(self) -> list[int]:
+        """Return the samples that failed while others did not, or else first; if some were never finite, only those."""
+        until = max(self.last_sound, min(self.failures.values(), default=0))
+        early = [index for index, number in self.failures.items() if number <= until]
+        return [index for index in early if not self.counts[index]] or early
+
+    def ranking(self, limit: int | None = None, first: Sequence[int] = ()) -> Tensor:
+        """Return ``first``, then the indices by descending score, and without a limit also those without a score."""
         keys = self.scores.neg_().numpy()  # NumPy sorts NaN last
+        keys[list(first)] = -np.inf
         if limit is None:
             return torch.from_numpy(_stable_order(keys))
-        limit = min(limit, int(self.counts.count_nonzero()))
+        limit = min(limit, int(np.count_nonzero(~np.isnan(keys))))
         if not limit:
             return torch.zeros(0, dtype=torch.int64)
         (candidates,) = np.nonzero(keys <= np.partition(keys, limit - 1)[limit - 1])
@@ -102,7 +119,13 @@ class SampleTable:
         rows = rows[rows[:, 0].argsort(kind="stable")]
         losses = _floats(rows[:, 2])
         is_finite = np.isfinite(losses)
-        self.num_not_finite += int((~is_finite & (losses != UNKNOWN)).sum())
+        has_failed = ~is_finite & (losses != UNKNOWN)
+        self.num_not_finite += int(has_failed.sum())
+        self.last_sound = int(rows[~has_failed, 0].max(initial=self.last_sound))
+        for number, index in rows[has_failed, :2].tolist():
+            if len(self.failures) == MAX_FAILURES:
+                break
+            self.failures.setdefault(index, number)
         _, indices, _, labels, predictions = rows[is_finite, :5].T
         if len(indices):
             self._enter_terms(indices, _floats(rows[is_finite, 5:]))

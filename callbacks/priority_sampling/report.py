@@ -5,7 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import torch
+from lightning.pytorch import Trainer
 from torch import Tensor
+
+from lightning_sgd._capture.batch_rows import UNKNOWN
+from lightning_sgd.callbacks._monitoring.origins import describe_indices
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -62,43 +66,28 @@ def draw_priorities(history: PriorityHistory, probabilities: Tensor) -> Figure:
     return figure
 
 
-def hardest(
-    scores: Tensor,
-    measured_at: Tensor,
-    classes: Tensor,
-    num_classes: int = 3,
-    num_samples: int = 10,
-) -> str:
-    """Name the classes and samples with the largest scores, for a sentence."""
-    found = {
-        "classes": hardest_classes(scores, classes, num_classes),
-        "samples": hardest_samples(scores, measured_at, num_samples),
-    }
-    return "; ".join(
-        f"hardest {what} {', '.join(f'{number} ({score:.2g})' for number, score in rows)}"
-        for what, rows in found.items()
-        if rows
-    )
+def hardest(trainer: Trainer, scores: Tensor, classes: Tensor, by_token: bool) -> str:
+    """Name the three classes and ten samples with the largest scores, to continue a sentence."""
+    rows = [] if by_token else hardest_classes(scores, classes, 3)
+    named = ", ".join(f"{number} ({score:.2g})" for number, score in rows)
+    said = f"; hardest classes {named}" if rows else ""
+    if rows := hardest_samples(scores, 10):
+        indices, notes = zip(*((i, f" ({x:.{2 + by_token}g})") for i, x in rows), strict=True)
+        said += f"; hardest samples{' by loss per token:' * by_token} "
+        said += describe_indices(trainer, indices, notes)
+    return said
 
 
-def hardest_sequences(token_losses: Tensor, num: int = 10) -> str:
-    """Name the samples with the largest loss per token; unmeasured ones have ``-inf``."""
-    top = token_losses.topk(min(num, int(token_losses.isfinite().sum())))
-    rows = zip(top.indices.tolist(), top.values.tolist(), strict=True)
-    named = ", ".join(f"{index} ({loss:.3g})" for index, loss in rows)
-    return f"hardest samples by loss per token: {named}"
-
-
-def hardest_samples(scores: Tensor, measured_at: Tensor, num: int) -> list[tuple[int, float]]:
+def hardest_samples(scores: Tensor, num: int) -> list[tuple[int, float]]:
     """Return indices and scores of the samples with the largest scores, among those that were measured."""
-    known = scores.where(measured_at >= 0, -1.0)
-    top = known.topk(min(num, int((measured_at >= 0).sum())))
-    return list(zip(top.indices.tolist(), top.values.tolist(), strict=True))
+    top = scores.topk(min(num, len(scores)))
+    rows = zip(top.indices.tolist(), top.values.tolist(), strict=True)
+    return [row for row in rows if row[1] > UNKNOWN]
 
 
 def hardest_classes(scores: Tensor, classes: Tensor, num: int) -> list[tuple[int, float]]:
     """Return the classes with the largest mean scores, and these; classes of samples are negative where unknown."""
-    known = classes >= 0
+    known = (classes >= 0) & (scores > UNKNOWN)
     if not bool(known.any()):
         return []
     labels, found = classes[known].long(), scores[known].double()

@@ -27,6 +27,7 @@ from lightning_sgd._run._message import action, detail, returns_str
 from lightning_sgd._tensors.batches import clone_batch
 from lightning_sgd._tensors.devices import to_host
 from lightning_sgd._tensors.distributed import gather_numbers
+from lightning_sgd.callbacks._monitoring.origins import describe_classes, describe_indices
 from lightning_sgd.callbacks.priority_sampling.borrowed import side_effect_free_eval
 from lightning_sgd.callbacks.priority_sampling.candidates import check_selectable, take_candidates
 from lightning_sgd.callbacks.priority_sampling.exchange import ScoredBatch, exchange
@@ -35,8 +36,8 @@ from lightning_sgd.callbacks.priority_sampling.report import (
     PriorityHistory,
     hardest,
     hardest_samples,
-    hardest_sequences,
 )
+from lightning_sgd.functional.sampling._score_gap import hard_classes
 from lightning_sgd.functional.sampling.priority_sampling import (
     WeightNorm,
     batch_size_gain,
@@ -320,16 +321,18 @@ class PriorityRun:
             drawn = f"{rows} trained on in {self.num_batches} batches"
         if self._has_diverged:
             return f"{drawn}; no score of the last batch is finite. If training diverged, try a lower learning rate."
-        if self.token_losses is None:
-            named = hardest(table.scores, table.measured_at, torch.from_numpy(self.classes))
-        else:
-            named = hardest_sequences(self.token_losses)
+        by_token, classes = self.token_losses is not None, torch.from_numpy(self.classes)
+        scores = table.scores if self.token_losses is None else self.token_losses
+        scores = scores if by_token else scores.where(table.measured_at >= 0, UNKNOWN)
+        named = hardest(self.module.trainer, scores, classes, by_token)
         concentration = (
             f"effective sample size {share:.0%} of {len(spread)}, {never:.1%} never drawn"
         )
-        return drawn + detail(f"; {concentration}{named and '; '}{named}") + "." + self._advice()
+        hard = hard_classes(scores, classes)
+        found = f"; {describe_classes(hard, classes)}." if hard else "."
+        return drawn + detail(f"; {concentration}{named}") + found + self._advice(scores)
 
-    def _advice(self) -> str:
+    def _advice(self, scores: Tensor) -> str:
         if self.selection is None and self.num_by_priority == 0 and self.sampler.is_warming_up:
             return " Train for more epochs or lower `warmup_epochs`."
         if (
@@ -338,15 +341,13 @@ class PriorityRun:
             and self.score != "loss_per_token"
         ):
             return f" `{self.score}` favors long sequences; set `score` to `loss_per_token` to sample by difficulty."
-        table = self.sampler.table
-        scores = table.scores if self.token_losses is None else self.token_losses
-        top = [
-            index for index, score in hardest_samples(scores, table.measured_at, 3) if score >= 0
-        ]
-        printed = f" Check the hardest samples for wrong labels, first at indices {', '.join(map(str, top))}."
-        return action(
-            " Check these dataset indices for wrong labels or corrupt data.", printed if top else ""
-        )
+        top = [index for index, _ in hardest_samples(scores, 3)]
+        if not top:
+            return ""
+        printed = " Check the hardest samples for wrong labels, first at indices "
+        # Only the full message has the positions in a subset.
+        printed += describe_indices(self.module.trainer, top).partition(" (")[0] + "."
+        return action(" Check these dataset indices for wrong labels or corrupt data.", printed)
 
     def state_dict(self) -> dict[str, Any]:
         """Return scores, prefetched draws, generators and history."""

@@ -196,6 +196,8 @@ class LossListener:
                 output = step(batch)
         if not is_manual or (is_trial and not found.has_loss):
             finish(loss_of(output))
+        if score is None and not found.has_loss:
+            found.scores = recorder.failures()
         self._blocks.review(found)
         if found.has_loss and not is_trial:
             self._reads_graph = bool(self._reads_graph) or found.reads_graph

@@ -16,7 +16,7 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from lightning_sgd._capture import torch_internals as internals
-from lightning_sgd._capture.batch_rows import BatchRows
+from lightning_sgd._capture.batch_rows import UNKNOWN, BatchRows
 from lightning_sgd._capture.loss_formula import Denominator, Kind, Term, Weighted
 from lightning_sgd._capture.loss_graph import is_of_parameters
 from lightning_sgd._capture.owners import TensorTable
@@ -64,6 +64,11 @@ _COMPILED_LOSS = (
     "compile with fullgraph=False."
 )
 
+_THRESHOLDS: dict[Any, float] = {
+    functional.binary_cross_entropy: 0.5,
+    functional.binary_cross_entropy_with_logits: 0.0,
+}
+
 
 class NeedsGraph(Exception):  # noqa: N818  # a signal, not an error
     """Raised where a score needs gradients that are switched off."""
@@ -108,6 +113,8 @@ class LossRecorder:
         self.calls: list[Term] = []
         self.classified: tuple[Tensor, Tensor | None] | None = None
         """Labels and predictions of the first unreduced loss with one class per sample."""
+        self.binary: tuple[Tensor, Tensor | None] | None = None
+        """The same of the first binary cross-entropy, if it only observes."""
         self._unreduced: TensorTable[tuple[Callable[[], Tensor], Tensor]] = TensorTable()
         self._linear: tuple[Tensor, Tensor, bool] | None = None
 
@@ -132,6 +139,8 @@ class LossRecorder:
             return function(*args, **kwargs)
         if self.trace.formulas.among(args[:2]):  # compares values of the batch
             return self.trace.call(function, args, kwargs)  # type: ignore[no-any-return]  # a tensor
+        if function in _THRESHOLDS and self.only_observes and self.binary is None:
+            self.binary = self._binary(args[0].detach(), args[1], _THRESHOLDS[function])
         dim = REDUCED_DIMS[function]
         operands = tensors if dim is None else args
         if reduction_of(kwargs) == "none":
@@ -167,6 +176,14 @@ class LossRecorder:
         term.score = score if score is None or order is None else score[order.argsort()]
         self.calls.append(term)
         return result
+
+    def failures(self) -> Tensor | None:
+        """Return the scores of a skipped step: NaN where a sum over a sample is not finite, and unknown elsewhere."""
+        found = (*self.trace.sums, *(term.sums for term in self.calls))
+        sums = [each.reshape(self.num_samples, -1) for each in found if each is not None]
+        if not sums:
+            return None
+        return torch.where(torch.cat(sums, 1).isfinite().all(1), UNKNOWN, torch.nan)
 
     def scaled(self, score: Callable[[Tensor], Tensor], losses: Tensor) -> Tensor:
         """Compute gradient norms of the samples' losses under the run's loss scale."""
@@ -343,6 +360,19 @@ class LossRecorder:
                 torch.full_like(x, -1, dtype=torch.int64).scatter(0, index, x.long()) for x in found
             ]
         return found[0], found[1] if self.only_observes else None
+
+    def _binary(
+        self, outputs: Tensor, targets: Tensor, threshold: float
+    ) -> tuple[Tensor, Tensor | None] | None:
+        """Read one output per sample as two classes; a soft target is no label."""
+        if targets.numel() != self.num_samples or outputs.shape != targets.shape:
+            return None
+        ids, flat = self.trace.owners.ids(targets), targets.detach().flatten()
+        pairs = functional.pad(outputs.reshape(-1, 1), (1, 0), value=threshold)
+        labels = flat.long().where((flat == 0) | (flat == 1), -1)
+        return self._classified(
+            functional.nll_loss, (pairs, labels), None if ids is None else ids.flatten()
+        )
 
     def _stated_score(
         self, losses: Tensor, outputs: Tensor | None, norms: Callable[[], Tensor] | None

@@ -110,7 +110,9 @@ class CheckedLoss:
         found.has_loss, found.num_terms = True, found.num_terms + len(self.trained)
         found.reached |= {k for k, term in enumerate(recorder.calls) if term in terms}
         classified = (term.classified for term in self.trained if term.classified)
-        found.classified = found.classified or next(classified, recorder.classified)
+        found.classified = (
+            found.classified or next(classified, recorder.classified) or recorder.binary
+        )
         tokens = next((term for term in self.trained if term.has_positions), None)
         if found.token_losses is None and tokens is not None and tokens.masses is not None:
             found.token_losses = ratio(tokens.sums, tokens.masses)  # type: ignore[arg-type]  # measured with the masses

@@ -56,6 +56,7 @@ class StepTrace:
         lookups: Embeddings of indices that do not come from the batch.
         reads: Counts that the step has read as Python numbers.
         masks: Return how many targets each element of a tensor has, where that is not just whether it is 0.
+        sums: By sample, of each reduction that has a graph.
         names: Of the functions that it has called.
         error: Why a call could not be noted. Its result is unknown then, which matters only if the loss depends on it.
     """
@@ -64,6 +65,7 @@ class StepTrace:
         self.batch, self.num_samples, self.lengths = batch, len(rows), rows.lengths
         self.reads: list[tuple[float, Formula]] = []
         self.masks: TensorTable[Callable[[Tensor], Tensor]] = TensorTable()
+        self.sums: list[Tensor | None] = []
         self.names: set[str] = set()
         self._scales: TensorTable[list[Scale]] = TensorTable()
         self.formulas: TensorTable[Formula] = TensorTable()
@@ -148,6 +150,7 @@ class StepTrace:
         term.measure(elements, 1.0 if mass is None else mass, self.num_samples, kept)
         self.count(term, counted or partial(self._targets_in, elements))
         self.formulas.set(result, term)
+        self.sums += [term.sums] * term.has_graph
         return term
 
     def count(self, term: Term, counted: Callable[[], Tensor]) -> None:

@@ -16,6 +16,7 @@ from lightning.pytorch.cli import LightningArgumentParser
 from lightning.pytorch.utilities import rank_zero_info
 from torch import Tensor
 
+from lightning_sgd._inputs.notation import is_number
 from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd._lightning.checkpoints import read_checkpoint
 from lightning_sgd._run.checkpoint_checks import check_checkpoint
@@ -26,7 +27,6 @@ from lightning_sgd.cli.errors import UsageError, local
 from lightning_sgd.cli.settings import Setting
 from lightning_sgd.data import TableDataModule
 from lightning_sgd.data.tables.frames import as_text
-from lightning_sgd.data.tables.notation import is_number
 from lightning_sgd.strategies._checkpoints.export import read_entries
 
 if TYPE_CHECKING:

@@ -6,15 +6,18 @@ import csv
 import io
 import math
 import re
+import string
 from array import array
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import partial
-from itertools import compress
+from itertools import compress, islice
 from typing import TYPE_CHECKING
 
 import numpy as np
 
+from lightning_sgd._inputs.csv_syntax import CsvFile
+from lightning_sgd._inputs.notation import MARKS, DecimalMark, is_number, parse, read_number
 from lightning_sgd._system.terminal import printable
 from lightning_sgd.report.files import (
     SAMPLE,
@@ -51,17 +54,18 @@ def read_csv(path: Path, folder: Path | None = None) -> tuple[dict[str, Series],
     table = _Table(path)
     try:
         with open_binary(path, folder) as file:
-            encoding = encoding_of(file.read(SAMPLE), path)
+            encoding = encoding_of(sample := file.read(SAMPLE), path)
+            num_titles = table.detect(sample.decode(encoding, "ignore"))
             file.seek(0)
             with io.TextIOWrapper(file, encoding=encoding, newline="") as lines:
-                table.read(lines)
+                table.read(islice(iter(partial(lines.readline, MAX_LINE), ""), num_titles, None))
     except UnicodeDecodeError as error:
         raise not_text(path) from error
     except csv.Error as error:
         raise ReportError(f"'{path}' is not a valid CSV file: {error}") from error
     series = table.series()
     if not series:
-        raise ReportError(f"'{path}' contains no metrics")
+        raise ReportError(": ".join([f"'{path}' contains no metrics", *table.texts_note()]))
     return dict(sorted(series.items())), table.notes()
 
 
@@ -73,6 +77,9 @@ class _Table:
         self.names: dict[str, int] = {}
         self.columns: list[int] = []
         self.delimiter = ","
+        self.decimal: DecimalMark = "."
+        self.doubt = ""
+        self.texts: dict[int, str] = {}  # the first one of each column
         self.runs = re.compile("[^,]+")
         self.step_column: int | None = None
         self.steps = array("q")
@@ -80,12 +87,31 @@ class _Table:
         self.blocks: list[list[tuple[int, NDArray[np.int64], NDArray[np.float64]]]] = []
         self.counts: Counter[str] = Counter()
 
-    def read(self, lines: io.TextIOWrapper) -> None:
-        header = lines.readline(MAX_LINE)
-        self.delimiter = max(",;\t", key=header.count)
-        self.runs = re.compile(f"[^{self.delimiter}]+")
-        self._take_header(self._split(header)[1])
-        for line in iter(partial(lines.readline, MAX_LINE), ""):
+    def detect(self, sample: str) -> int:
+        """Find the delimiter and the decimal mark as for any table, and return the number of lines above the header."""
+        if not sample.strip(string.whitespace + ',;|"'):
+            return 0
+        file = CsvFile(self.path, sample.encode())
+        layout = file.layout()
+        rows = file.head(layout.delimiter)
+        # A log may have a wider header further down.
+        header = next((x for x in rows if any(y.lower() in STEP_NAMES for y in x.names)), layout)
+        self.delimiter = layout.delimiter
+        self.runs = re.compile(f"[^{re.escape(self.delimiter)}]+")
+        cells = [cell for row in rows for cell in row.names if is_number(cell)]
+        parsed = parse(cells, np.arange(len(cells)))
+        self.decimal = (
+            "." if parsed.is_ambiguous and self.delimiter == "," else parsed.decimal or "."
+        )
+        if parsed.is_ambiguous and self.delimiter != ",":
+            self.doubt = (
+                f"'{self.decimal}' is read as the decimal mark, but could separate thousands"
+            )
+        return header.header_end - 1 - sum(name.count("\n") for name in header.names)
+
+    def read(self, lines: Iterator[str]) -> None:
+        self._take_header(self._split(next(lines, ""))[1])
+        for line in lines:
             if len(line) == MAX_LINE:
                 raise ReportError(f"'{self.path}' has a line of more than {MAX_LINE:,} characters")
             places, cells, width = self._split_sparsely(line.rstrip("\r\n"))
@@ -94,9 +120,14 @@ class _Table:
             if width != len(self.columns):
                 self.counts["longer" if width > len(self.columns) else "shorter"] += 1
             try:
-                self._take_row(places, cells)
+                is_plain = self.decimal == "." or "." not in line
+                values = array("d", map(float, cells)) if is_plain else None
             except ValueError:
-                self._take_words(line)
+                values = None
+            if values is None:
+                self._take_words(line, places, cells)
+            else:
+                self._take_row(places, values)
             if len(self.values) > BLOCK:
                 self._sort_block()
         self._sort_block()
@@ -126,26 +157,37 @@ class _Table:
             cells.append(match[0])
         return places, cells, width
 
-    def _take_words(self, line: str) -> None:
-        """Handle a row with non-numeric cells: whitespace or a repeated header."""
-        places, row = self._split(line)
-        filled = [(place, cell.strip()) for place, cell in zip(places, row, strict=True)]
-        filled = [(place, cell) for place, cell in filled if cell]
-        if all(_is_number(cell) for _, cell in filled):
-            self._take_row([place for place, _ in filled], [cell for _, cell in filled])
-        elif self._is_header(row):
+    def _take_words(self, line: str, places: list[int], cells: list[str]) -> None:
+        """Handle a row with formatted numbers, missing values or text, or a repeated header."""
+        if self._is_header(cells):
             self.counts["headers"] += 1
-            self._take_header(row)
-        else:
-            self._refuse(row)
+            self._take_header(self._split(line)[1])
+            return
+        numbers, is_data = {}, True
+        for place, cell in zip(places, cells, strict=True):
+            if place >= len(self.columns):
+                break
+            if (value := self._number(cell)) is None:
+                self.texts.setdefault(self.columns[place], cell)
+                is_data &= place != self.step_column  # as in a row of totals
+            elif value == value or _is_float(cell):  # "n/a" is missing, but "nan" a value
+                numbers[place] = value
+        if is_data:
+            self._take_row(list(numbers), array("d", numbers.values()))
 
-    def _take_row(self, places: list[int], cells: list[str]) -> None:
-        """Take the cells that are not empty; what has no name in the header is left out."""
+    def _number(self, cell: str) -> float | None:
+        """Read a cell with the table's decimal mark, or else in any way that fits."""
+        for mark in (self.decimal, *MARKS):
+            if (value := read_number(cell, mark)) is not None:
+                return value
+        return float(cell) if _is_float(cell) else None
+
+    def _take_row(self, places: list[int], values: array[float]) -> None:
+        """Take the values of the cells that are not empty; what has no name in the header is left out."""
         named = len(self.columns)
         if places and places[-1] >= named:
             places = [place for place in places if place < named]
-            cells = cells[: len(places)]
-        values = array("d", map(float, cells))
+            values = values[: len(places)]
         if values:
             at = self.step_column
             step = values[places.index(at)] if at in places else None
@@ -167,6 +209,8 @@ class _Table:
         self.columns, self.step_column = [], None
         for position, cell in enumerate(row):
             name = printable(cell).strip()
+            if name.lower() in NO_METRICS and name.lower() not in row:
+                name = name.lower()
             seen[name] += 1
             if name in STEP_NAMES and self.step_column is None:
                 self.step_column = position
@@ -176,14 +220,10 @@ class _Table:
             self.columns.append(self.names.setdefault(name, len(self.names)))
 
     def _is_header(self, row: Sequence[str]) -> bool:
-        known = sum(printable(cell).strip() in self.names for cell in row)
-        return known > 0 and not any(map(_is_number, row))
-
-    def _refuse(self, row: Sequence[str]) -> None:
-        wrong = next(cell for cell in row if cell and not _is_number(cell))
-        shown = printable(wrong)
-        shown = shown if len(shown) <= 40 else f"{shown[:40]}…"
-        raise ReportError(f"'{self.path}' contains a non-numeric value: '{shown}'")
+        if any(_is_float(cell) or is_number(cell) for cell in row):
+            return False
+        names = filter(None, (printable(cell).strip() for cell in row))
+        return any(name in self.names or name.lower() in STEP_NAMES for name in names)
 
     def _sort_block(self) -> None:
         """Sort what has been collected by column; the rows within a column keep their order."""
@@ -220,8 +260,14 @@ class _Table:
     def notes(self) -> list[str]:
         return list(self._notes())
 
+    def texts_note(self) -> list[str]:
+        names = list(self.names)
+        found = [f"'{printable(x.strip()):.40}' in `{names[n]}`" for n, x in self.texts.items()]
+        return [f"non-numeric values are left out, such as {', '.join(found[:5])}"] * bool(found)
+
     def _notes(self) -> Iterator[str]:
         count = self.counts
+        yield from filter(None, [self.doubt, *self.texts_note()])
         if count["longer"]:
             yield f"{count['longer']:,} rows are longer than the header: extra cells are ignored"
         if count["shorter"]:
@@ -236,7 +282,7 @@ class _Table:
             yield "there is no `step` column: using the row index"
 
 
-def _is_number(cell: str) -> bool:
+def _is_float(cell: str) -> bool:
     try:
         float(cell)
     except ValueError:

@@ -47,8 +47,8 @@ from lightning_sgd import (
 )
 from lightning_sgd._lightning.position import restart_batches
 from lightning_sgd._lightning.signals import is_requeueing
+from lightning_sgd.callbacks._monitoring.origins import origins_of
 from lightning_sgd.callbacks.hard_sample_monitor import outputs
-from lightning_sgd.callbacks.hard_sample_monitor.origins import origins_of
 from lightning_sgd.callbacks.hard_sample_monitor.table import SampleTable
 from lightning_sgd.report import report
 

@@ -17,8 +17,8 @@ import pytest
 import torch
 
 from lightning_sgd import TableDataModule
+from lightning_sgd._inputs.notation import parse, read_number
 from lightning_sgd.data.tables import cells, csv_arrow, csv_table
-from lightning_sgd.data.tables.notation import parse, read_number
 from lightning_sgd.data.tables.reading import read_table
 
 

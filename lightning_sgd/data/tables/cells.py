@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from lightning_sgd.data.tables.notation import (
+from lightning_sgd._inputs.notation import (
     PLAIN_AMBIGUOUS,
     Codes,
     DecimalMark,

@@ -12,10 +12,10 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from lightning_sgd._inputs.notation import sorted_texts
 from lightning_sgd._inputs.validation import Words, expect, warn_at_user_line
 from lightning_sgd.data.tables.columns import Labels, Table
 from lightning_sgd.data.tables.inference import Task, is_category
-from lightning_sgd.data.tables.notation import sorted_texts
 
 if TYPE_CHECKING:
     from collections import Counter

@@ -16,9 +16,7 @@ from typing import Any, NamedTuple, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from lightning_sgd._inputs.validation import Words, expect
-from lightning_sgd.data.tables.cells import Cells
-from lightning_sgd.data.tables.notation import (
+from lightning_sgd._inputs.notation import (
     MISSING,
     Codes,
     DecimalMark,
@@ -27,6 +25,8 @@ from lightning_sgd.data.tables.notation import (
     is_number,
     number_text,
 )
+from lightning_sgd._inputs.validation import Words, expect
+from lightning_sgd.data.tables.cells import Cells
 
 Texts: TypeAlias = NDArray[np.object_]
 

@@ -9,19 +9,19 @@ import numpy as np
 import pyarrow as pa
 from pyarrow import compute, csv
 
-from lightning_sgd.data.tables.cells import Cells
-from lightning_sgd.data.tables.notation import (
+from lightning_sgd._inputs.notation import (
     MISSING_NUMBER,
     PLAIN_AMBIGUOUS,
     Codes,
     DecimalMark,
     Parsed,
 )
+from lightning_sgd.data.tables.cells import Cells
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-    from lightning_sgd.data.tables.csv_syntax import CsvFile, Layout
+    from lightning_sgd._inputs.csv_syntax import CsvFile, Layout
 
 BLOCK_BYTES = 2**20
 _MISSING = pa.array(

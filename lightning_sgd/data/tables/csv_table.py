@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from lightning_sgd._inputs.csv_syntax import CsvFile, Layout
 from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd.data.tables.cells import Cells, PackedCells
 from lightning_sgd.data.tables.columns import Table, expect_unique
-from lightning_sgd.data.tables.csv_syntax import CsvFile, Layout
 from lightning_sgd.data.tables.summaries import count_data_rows
 
 if TYPE_CHECKING:

@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from lightning_sgd._inputs.notation import DecimalMark
 from lightning_sgd._inputs.validation import InputError, Words, expect
 from lightning_sgd.data.tables.coding import FeatureCoding, TargetCoding
 from lightning_sgd.data.tables.columns import Table
@@ -20,7 +21,6 @@ from lightning_sgd.data.tables.inference import (
     warn_of_similar_labels,
     warn_of_total,
 )
-from lightning_sgd.data.tables.notation import DecimalMark
 from lightning_sgd.data.tables.reading import VERSION
 from lightning_sgd.data.tables.splitting import Split, split_rows
 

@@ -10,9 +10,9 @@ from typing import Literal, TypeAlias
 
 import numpy as np
 
+from lightning_sgd._inputs.notation import is_number
 from lightning_sgd._inputs.validation import Words, expect, warn_at_user_line
 from lightning_sgd.data.tables.columns import FEW_VALUES, Table, are_codes
-from lightning_sgd.data.tables.notation import is_number
 
 Task: TypeAlias = Literal["regression", "classification", "ranking"]
 

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from lightning_sgd._inputs.notation import MARKS, Numbers, is_number
 from lightning_sgd._inputs.validation import Words, expect, warn_at_user_line
-from lightning_sgd.data.tables.notation import MARKS, Numbers, is_number
 
 if TYPE_CHECKING:
     from lightning_sgd.data.tables.cells import Cells

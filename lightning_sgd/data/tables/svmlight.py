@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from lightning_sgd._inputs.csv_syntax import open_binary
 from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd.data.tables.columns import Table
-from lightning_sgd.data.tables.csv_syntax import open_binary
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from lightning_sgd._inputs.csv_syntax import CsvFile
+from lightning_sgd._inputs.notation import Numbers, Parsed, number_text
 from lightning_sgd.data.tables import frames
 from lightning_sgd.data.tables.cells import Cells, PackedCells
 from lightning_sgd.data.tables.columns import Table, expect_unique
-from lightning_sgd.data.tables.csv_syntax import CsvFile
 from lightning_sgd.data.tables.csv_table import line_of, split_columns
-from lightning_sgd.data.tables.notation import Numbers, Parsed, number_text
 
 if TYPE_CHECKING:
     from pathlib import Path

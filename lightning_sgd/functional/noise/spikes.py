@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import accumulate
 from statistics import median
 
@@ -13,6 +13,8 @@ MIN_RATIO, SIGMAS = 3.0, 4.0
 """A spike exceeds their median by this factor, and its logarithm by so many robust standard deviations."""
 SPARED = 0.95
 """Fraction of the steps without a spike that the threshold leaves unclipped."""
+MIN_GROWTH = 100.0
+"""A norm has grown if it is this many times the median of the run."""
 MAX_KEPT, BINS_PER_OCTAVE = 100, 8
 
 
@@ -25,6 +27,9 @@ class NormHistory:
         histogram: Number of norms that were no spike, by logarithmic bin.
         spikes: By optimizer step, the norm over the recent median, for the 100 largest spikes.
         num_spikes: Number of all spikes.
+        levels: By step of a spike, its norm, and the upper end of the usual norms before it.
+        last_step: The last step with a finite norm.
+        failed_at: The step since which no norm has been finite, if any.
 
     Example:
         >>> history = NormHistory()
@@ -38,31 +43,72 @@ class NormHistory:
     histogram: dict[int, int] = field(default_factory=dict)
     spikes: dict[int, float] = field(default_factory=dict)
     num_spikes: int = 0
+    levels: dict[int, list[float]] = field(default_factory=dict)
+    last_step: int = -1
+    failed_at: int | None = None
 
     def add(self, step: int, norm: float) -> None:
-        """Take the norm of a step. One that is not finite is ignored: a GradScaler provokes overflows."""
+        """Take the norm of a step. An overflow is forgotten once a finite norm follows, as under a GradScaler."""
+        if not norm < math.inf and self.failed_at is None:
+            self.failed_at = step
         if not 0 < norm < math.inf:
             return
         value, recent = math.log2(norm), self.recent
-        self.recent = [*recent[1 - WINDOW :], value]
+        self.recent, self.last_step, self.failed_at = [*recent[1 - WINDOW :], value], step, None
         if len(recent) >= WARM_UP:
             center = median(recent)
             deviation = 1.4826 * median(abs(each - center) for each in recent)
-            if value - center > max(math.log2(MIN_RATIO), SIGMAS * deviation):
+            if value - center > (margin := max(math.log2(MIN_RATIO), SIGMAS * deviation)):
                 self.num_spikes += 1
                 self.spikes[step] = 2 ** (value - center)
+                self.levels[step] = [norm, 2 ** (center + margin / 2)]
                 if len(self.spikes) > MAX_KEPT:
-                    del self.spikes[min(self.spikes, key=self.spikes.__getitem__)]
+                    smallest = min(self.spikes, key=self.spikes.__getitem__)
+                    del self.spikes[smallest]
+                    self.levels.pop(smallest, None)  # checkpoints up to 0.5.0 have none
                 return
         index = math.ceil(BINS_PER_OCTAVE * value)
         self.histogram[index] = self.histogram.get(index, 0) + 1
 
-    @property
-    def clip_value(self) -> float | None:
-        """The 95th percentile of the norms without a spike, to two digits; ``None`` if there are too few."""
+    def quantile(self, fraction: float) -> float:
+        """Return a quantile of the norms without a spike, rounded up by at most 9%; NaN if there are none."""
         bins = sorted(self.histogram)
         counts = list(accumulate(self.histogram[index] for index in bins))
-        if not counts or counts[-1] < WARM_UP:
+        below = sum(count < fraction * counts[-1] for count in counts)
+        return 2 ** (bins[below] / BINS_PER_OCTAVE) if bins else math.nan
+
+    def without_small_spikes(self) -> NormHistory:
+        """Leave out the spikes below twice the median of the run, since cutting them would clip most steps."""
+        floor = 2 * self.quantile(0.5)
+        levels = {step: level for step, level in self.levels.items() if level[0] > floor}
+        small = self.levels.keys() - levels.keys()
+        spikes = {step: ratio for step, ratio in self.spikes.items() if step not in small}
+        return replace(self, spikes=spikes, levels=levels, num_spikes=self.num_spikes - len(small))
+
+    @property
+    def clip_value(self) -> float | None:
+        """The 95th percentile of the norms without a spike, to two digits; ``None`` if there are too few.
+
+        It is lowered to the usual norms around each spike, but not below the median of the run.
+        """
+        if sum(self.histogram.values()) < WARM_UP:
             return None
-        index = bins[sum(count < SPARED * counts[-1] for count in counts)]
-        return float(f"{2 ** (index / BINS_PER_OCTAVE):.2g}")
+        limits = [limit for _, limit in self.without_small_spikes().levels.values()]
+        value = max(min([self.quantile(SPARED), *limits]), self.quantile(0.5))
+        return float(f"{value:.2g}")
+
+    @property
+    def has_grown(self) -> bool:
+        """Whether the last finite norm was a spike, or far above the median of the run."""
+        return self.last_step in self.spikes or any(
+            2**each > MIN_GROWTH * self.quantile(0.5) for each in self.recent[-1:]
+        )
+
+    def clipping(self, threshold: float) -> tuple[float, float]:
+        """Estimate, for the steps without a spike, the fraction that a threshold clips and their mean factor."""
+        edge, total = BINS_PER_OCTAVE * math.log2(threshold), sum(self.histogram.values()) or 1
+        fraction = factor = 0.0
+        for index, count in self.histogram.items():
+            fraction += count / total * min(max(index - edge, 0.0), 1.0)
+            factor += count / total * 2 ** min((edge - index + 0.5) / BINS_PER_OCTAVE, 0.0)
+        return fraction, factor

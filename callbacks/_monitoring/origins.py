@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence, Sized
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence, Sized
+from contextlib import contextmanager, suppress
+from itertools import zip_longest
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor
+from lightning.pytorch import Trainer
+from torch import Tensor, nn
 from torch.utils.data import Dataset, Subset
 
 from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._run._message import detail
+from lightning_sgd._run.log import reporting
+from lightning_sgd._run.random_states import random_states_kept
+from lightning_sgd.callbacks._monitoring.module_state import module_state_kept, training_devices
 
 _NUM_PROBES = _MAX_DEPTH = 8
 
@@ -47,6 +53,47 @@ class _Spy:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._items, name)
+
+
+def origins_in(trainer: Trainer, indices: Tensor) -> Origins:
+    """Trace samples of the training data set, which may have been replaced since they were scored."""
+    dataset = getattr(trainer.train_dataloader, "dataset", None)
+    origins = Origins(torch.full_like(indices, -1), True, (), None)
+    with reporting(trainer, "Samples cannot be traced to the whole data set"):
+        is_known = isinstance(dataset, Sized) and int(indices.max()) < len(dataset)
+        with loading(trainer):
+            origins = origins_of(dataset if is_known else None, indices)
+    return origins
+
+
+@contextmanager
+def loading(trainer: Trainer) -> Iterator[None]:
+    """Undo what loading samples does to random generators and to the loader."""
+    with (
+        random_states_kept(training_devices(trainer)),
+        module_state_kept(nn.Module(), trainer.train_dataloader),
+    ):
+        yield
+
+
+def describe_indices(trainer: Trainer, own: Sequence[int], notes: Sequence[str] = ()) -> str:
+    """List a few samples of the training data set by the indices under which the user finds them."""
+    origins = origins_in(trainer, torch.tensor(own, device="cpu"))
+    is_known = origins.indices[0] >= 0
+    indices = origins.indices.tolist() if is_known else own
+    said = ", ".join(f"{index}{note}" for index, note in zip_longest(indices, notes, fillvalue=""))
+    if not is_known:
+        return f"{said} of the training data set"
+    split = " of the whole data set" + detail(f" ({', '.join(map(str, own))} of the subset)")
+    return said + (split if origins.is_split else "")
+
+
+def describe_classes(hard: list[int], labels: Tensor) -> str:
+    """Say that some classes are hard, and which fraction of the samples they have."""
+    fraction = torch.isin(labels, labels.new_tensor(hard)).sum() / (labels >= 0).sum()
+    names = ", ".join(map(str, hard[:3])) + f" and {len(hard) - 3} more" * (len(hard) > 3)
+    noun, verb = ("class", "is") if len(hard) == 1 else ("classes", "are")
+    return f"{noun} {names} ({100 * fraction:.2g}% of the samples) {verb} hard as a whole"
 
 
 def origins_of(dataset: Any, own: Tensor) -> Origins:

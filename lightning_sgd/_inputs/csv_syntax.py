@@ -14,8 +14,8 @@ from contextlib import contextmanager, suppress
 from itertools import chain, dropwhile, islice
 from typing import TYPE_CHECKING, NamedTuple
 
+from lightning_sgd._inputs.notation import is_number, is_word
 from lightning_sgd._inputs.validation import Words, expect
-from lightning_sgd.data.tables.notation import is_number, is_word
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -42,12 +42,13 @@ class Layout(NamedTuple):
 
 
 class CsvFile:
-    """The content of a text file, as UTF-8 that ends with a line break."""
+    """The content of a text file, as UTF-8 that ends with a line break; it is read unless it is given."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, content: bytes | None = None) -> None:
         self.name = path.name
-        with open_binary(path) as file:
-            content = file.read()
+        if content is None:
+            with open_binary(path) as file:
+                content = file.read()
         if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
             with suppress(UnicodeDecodeError):  # reported below
                 content = content.decode("utf-16").encode()
