@@ -12,8 +12,8 @@ from lightning_sgd._run._message import action, detail
 from lightning_sgd.callbacks._monitoring.recorders.gradient_window import gives_votes
 from lightning_sgd.functional.noise.spikes import NormHistory
 
-NEARLY_ALL = 0.8
-"""From this fraction of clipped steps on, clipping sets the length of the steps."""
+NOTICEABLE, NEARLY_ALL = 0.1, 0.8
+"""Fractions of clipped steps: a threshold that slows SGD, and one that sets the length of its steps."""
 
 
 class Clipping(NamedTuple):
@@ -48,7 +48,7 @@ class Clipping(NamedTuple):
         if fraction >= NEARLY_ALL and index < len(self.kinds):
             said = detail(spikes) + f" About {fraction:.0%} of the steps{of} were clipped"
             if self.kinds[index] in (Adam, AdamW):
-                return said + ", which matters little under Adam."
+                return said + action(", which matters little under Adam.")
             if self.kinds[index] is SGD:
                 said += f", so SGD ran at {100 * factor:.2g}% of its learning rate"
             return said + "." + action(f" Try `gradient_clip_val={value:g}`.")
@@ -63,8 +63,12 @@ class Clipping(NamedTuple):
         verb = "Set" if norms.spikes else "If the loss spikes, set"
         clip = f" {verb} `gradient_clip_val={value:g}`"
         clip += "" if self.is_automatic else " in `self.clip_gradients`"
-        spared = f"{1 - norms.clipping(value)[0]:.0%} of the {'other ' * bool(norms.spikes)}steps"
-        advice = action(f"{clip}, which leaves about {spared} unclipped.", f"{clip}.")
+        fraction = norms.clipping(value)[0]
+        cost = f", which clips about {fraction:.0%} of the {'other ' * bool(norms.spikes)}steps."
+        advice = action(
+            clip + cost,
+            clip + f" ({fraction:.0%} of steps exceed it)" * (fraction > NOTICEABLE) + ".",
+        )
         return said + (advice if self.is_possible else "")
 
 
@@ -87,8 +91,7 @@ def describe_divergence(norms: NormHistory, is_complete: bool) -> str:
     """Tell a sudden NaN from a norm that grew; ``is_complete`` means that every step was read."""
     said = f"training diverged. The gradient norm has not been finite since step {norms.failed_at}"
     if norms.has_grown:
-        growth = f"{norms.quantile(0.5):.2g} to {2 ** norms.recent[-1]:.2g}"
-        return f"{said}. It grew from {growth} before; try a lower learning rate."
+        return f"{said}. It grew to {2 ** norms.recent[-1]:.2g} before; try a lower learning rate."
     if not is_complete or len(norms.recent) < 2:
         when = "" if is_complete else f" at the latest, and was finite at step {norms.last_step}"
         return f"{said}{when}. Check the data for NaN, or try a lower learning rate."

@@ -20,19 +20,24 @@ MIN_VISITS = 3
 """Before that, a score mostly tells how early in the run a sample came."""
 
 
-def describe_failures(trainer: Trainer, table: SampleTable) -> str:
-    """Name the samples whose loss was not finite. Batch normalization spreads a NaN, so their data are read."""
+def failed_samples(trainer: Trainer, table: SampleTable) -> tuple[list[int], bool]:
+    """Return the samples whose loss was not finite, and whether their data show why, as batch norm spreads NaN."""
     suspects, corrupt = table.suspects(), []
     loader: Any = trainer.train_dataloader
     with reporting(trainer, "Samples cannot be checked for NaN"), loading(trainer):
         corrupt = [index for index in suspects if _has_nan(loader.dataset[index])]
-    named = corrupt or suspects
+    return corrupt or suspects, bool(corrupt)
+
+
+def describe_failures(trainer: Trainer, table: SampleTable) -> str:
+    """Name the samples whose loss was not finite."""
+    named, is_corrupt = failed_samples(trainer, table)
     where = ("indices " if named[1:] else "index ") + describe_indices(trainer, named[:NUM_NAMED])
     more = f" and {len(named) - NUM_NAMED} more" * (len(named) > NUM_NAMED)
     said = (
         "the loss is not finite at " + where + f"{more}, first in batch {table.failures[named[0]]}."
     )
-    if corrupt:
+    if is_corrupt:
         said += " The data there contain NaN or infinity; fix or remove them."
     else:
         said += " Check the data there" + ", or lower the learning rate" * table.is_ruined + "."
@@ -67,7 +72,7 @@ def describe_ranking(trainer: Trainer, table: SampleTable) -> str:
     if not hard:
         return said + doubt
     said = (
-        f"{classes}, so high losses there do not show wrong labels. Keep such a class, and " + said
+        f"{classes}, so high losses there do not prove wrong labels. Keep such a class, and " + said
     )
     return said + doubt + detail(" Class weights help a model to learn a rare class.")
 

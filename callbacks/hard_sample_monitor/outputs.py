@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import os
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -25,6 +26,7 @@ from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks._monitoring.origins import Origins, loading, origins_in, path_in
 from lightning_sgd.callbacks.hard_sample_monitor import _csv_rows
+from lightning_sgd.callbacks.hard_sample_monitor.findings import failed_samples
 from lightning_sgd.callbacks.hard_sample_monitor.table import SampleTable
 
 if TYPE_CHECKING:
@@ -54,10 +56,11 @@ def publish(trainer: Trainer, table: SampleTable, save_figure: bool) -> str:
     samples: list[Sample] = []
     if trainer.is_global_zero:
         origins = origins_in(trainer, torch.arange(len(table.counts), device="cpu"))
+        first, _ = failed_samples(trainer, table)
         with reporting(trainer, f"{STEM}.csv and {STEM}.pt cannot be written to {folder}"):
-            said = _write_scores(table, folder, origins)
+            said = _write_scores(table, folder, origins, first)
         with reporting(trainer, "The hardest samples cannot be shown"):
-            samples = _hardest(trainer, table, origins)
+            samples = _hardest(trainer, table, origins, first)
             rows = [[_index(x), f"{x.score:.3g}", x.label, x.prediction, x.text] for x in samples]
             save_file(folder, HARD_SAMPLES, json.dumps(rows).encode())
     images = [sample for sample in samples if sample.image is not None]
@@ -74,7 +77,9 @@ def _index(sample: Sample) -> str:
     return f"{sample.original} ({sample.index} of the subset)" if is_other else str(sample.index)
 
 
-def _write_scores(table: SampleTable, folder: str, origins: Origins) -> str:
+def _write_scores(
+    table: SampleTable, folder: str, origins: Origins, first: Sequence[int] = ()
+) -> str:
     """Write the tables, and return the sentence that says where."""
     files, stem = get_filesystem(folder), f"{folder.rstrip('/')}/{STEM}"
     columns = {
@@ -87,7 +92,7 @@ def _write_scores(table: SampleTable, folder: str, origins: Origins) -> str:
     files.makedirs(folder, exist_ok=True)
     with files.open(f"{stem}.csv", "wb") as file:
         file.write(f"index,{','.join(columns)}{',path' if origins.files else ''}\n".encode())
-        for part in map(Tensor.numpy, table.ranking(first=table.suspects()).split(ROWS_PER_WRITE)):
+        for part in map(Tensor.numpy, table.ranking(first=first).split(ROWS_PER_WRITE)):
             lines = _lines(part, *(x.numpy().take(part) for x in columns.values()))
             if origins.files:
                 cells = (_cell(origins.files[k]) for k in origins.indices[part].tolist())
@@ -119,7 +124,9 @@ def _name(label: int, classes: Any = None) -> str:
     return printable(classes[label]) if is_named else "" if label < 0 else str(label)
 
 
-def _hardest(trainer: Trainer, table: SampleTable, origins: Origins) -> list[Sample]:
+def _hardest(
+    trainer: Trainer, table: SampleTable, origins: Origins, first: list[int]
+) -> list[Sample]:
     loader: Any = trainer.train_dataloader
     owners = (
         loader.collate_fn,
@@ -131,7 +138,7 @@ def _hardest(trainer: Trainer, table: SampleTable, origins: Origins) -> list[Sam
     tokenizer = next((each for each in tokenizers if hasattr(each, "decode")), None)
     samples = []
     with loading(trainer):
-        for index in table.ranking(NUM_SHOWN, table.suspects()).tolist():
+        for index in table.ranking(NUM_SHOWN, first).tolist():
             names = (
                 _name(int(x[index]), origins.classes) for x in (table.labels, table.predictions)
             )

@@ -27,7 +27,7 @@ class NormHistory:
         histogram: Number of norms that were no spike, by logarithmic bin.
         spikes: By optimizer step, the norm over the recent median, for the 100 largest spikes.
         num_spikes: Number of all spikes.
-        levels: By step of a spike, its norm, and the upper end of the usual norms before it.
+        peaks: The norms of the spikes, by step.
         last_step: The last step with a finite norm.
         failed_at: The step since which no norm has been finite, if any.
 
@@ -43,7 +43,7 @@ class NormHistory:
     histogram: dict[int, int] = field(default_factory=dict)
     spikes: dict[int, float] = field(default_factory=dict)
     num_spikes: int = 0
-    levels: dict[int, list[float]] = field(default_factory=dict)
+    peaks: dict[int, float] = field(default_factory=dict)
     last_step: int = -1
     failed_at: int | None = None
 
@@ -58,14 +58,13 @@ class NormHistory:
         if len(recent) >= WARM_UP:
             center = median(recent)
             deviation = 1.4826 * median(abs(each - center) for each in recent)
-            if value - center > (margin := max(math.log2(MIN_RATIO), SIGMAS * deviation)):
+            if value - center > max(math.log2(MIN_RATIO), SIGMAS * deviation):
                 self.num_spikes += 1
-                self.spikes[step] = 2 ** (value - center)
-                self.levels[step] = [norm, 2 ** (center + margin / 2)]
+                self.spikes[step], self.peaks[step] = 2 ** (value - center), norm
                 if len(self.spikes) > MAX_KEPT:
                     smallest = min(self.spikes, key=self.spikes.__getitem__)
                     del self.spikes[smallest]
-                    self.levels.pop(smallest, None)  # checkpoints up to 0.5.0 have none
+                    self.peaks.pop(smallest, None)  # checkpoints up to 0.5.0 have none
                 return
         index = math.ceil(BINS_PER_OCTAVE * value)
         self.histogram[index] = self.histogram.get(index, 0) + 1
@@ -80,20 +79,21 @@ class NormHistory:
     def without_small_spikes(self) -> NormHistory:
         """Leave out the spikes below twice the median of the run, since cutting them would clip most steps."""
         floor = 2 * self.quantile(0.5)
-        levels = {step: level for step, level in self.levels.items() if level[0] > floor}
-        small = self.levels.keys() - levels.keys()
-        spikes = {step: ratio for step, ratio in self.spikes.items() if step not in small}
-        return replace(self, spikes=spikes, levels=levels, num_spikes=self.num_spikes - len(small))
+        spikes = {k: x for k, x in self.spikes.items() if self.peaks.get(k, math.inf) > floor}
+        return replace(
+            self, spikes=spikes, num_spikes=self.num_spikes - len(self.spikes) + len(spikes)
+        )
 
     @property
     def clip_value(self) -> float | None:
         """The 95th percentile of the norms without a spike, to two digits; ``None`` if there are too few.
 
-        It is lowered to the usual norms around each spike, but not below the median of the run.
+        It is at most the geometric mean of a spike and the median before it, but at least the median of the run.
         """
         if sum(self.histogram.values()) < WARM_UP:
             return None
-        limits = [limit for _, limit in self.without_small_spikes().levels.values()]
+        spikes = self.without_small_spikes().spikes
+        limits = (self.peaks.get(step, math.inf) / math.sqrt(x) for step, x in spikes.items())
         value = max(min([self.quantile(SPARED), *limits]), self.quantile(0.5))
         return float(f"{value:.2g}")
 

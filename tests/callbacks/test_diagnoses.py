@@ -1,0 +1,381 @@
+"""Planted problems and healthy controls, for the closing messages of callbacks at their defaults.
+
+A test of a problem asserts what the terminal shows: the problem, its place and a remedy. It then applies the remedy.
+"""
+
+from __future__ import annotations
+
+import csv
+import json
+import math
+import re
+from functools import partial
+from statistics import fmean
+from typing import NamedTuple
+
+import pytest
+import torch
+from lightning.pytorch import LightningModule
+from lightning.pytorch.loggers import CSVLogger
+from support.callback_training import stopped_clock
+from support.terminal import Transcript, check_layout
+from support.training import trainer
+from torch import nn
+from torch.nn import functional
+from torch.optim import SGD, Adam
+from torch.utils.data import DataLoader, Subset, TensorDataset
+
+from lightning_sgd import (
+    CriticalBatchSizeMonitor,
+    HardSampleMonitor,
+    PrioritySampling,
+    TailIndexMonitor,
+)
+
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:Experiment logs directory", "ignore:`training_step` returned `None`"
+)
+
+ALARMS = re.compile("stands out|not finite|diverged|spiked|were clipped|too short|no valid|nothing")
+
+
+def binary(logits, labels):
+    return functional.binary_cross_entropy_with_logits(logits[:, 0], labels.float())
+
+
+def squared(outputs, targets):
+    return functional.mse_loss(outputs[:, 0], targets)
+
+
+class Model(LightningModule):
+    def __init__(self, loss=functional.cross_entropy, width=4, optimizer=None, middle=nn.ReLU):
+        super().__init__()
+        torch.manual_seed(0)
+        self.net = nn.Sequential(nn.Linear(8, 32), middle(), nn.Linear(32, width))
+        self.loss, self.optimizer, self.norms = loss, optimizer or partial(Adam, lr=0.01), []
+
+    def training_step(self, batch):
+        return self.loss(self.net(batch[0]), batch[1])
+
+    def on_before_optimizer_step(self, optimizer):
+        gradients = [p.grad for p in self.parameters() if p.grad is not None]
+        self.norms.append(float(nn.utils.get_total_norm(gradients)))
+
+    def configure_optimizers(self):
+        return self.optimizer(self.parameters())
+
+    def loss_on(self, data):
+        with torch.no_grad():
+            return float(self.loss(self.net(data[:][0]), data[:][1]))
+
+
+class Skipping(Model):
+    def training_step(self, batch):
+        loss = super().training_step(batch)
+        return loss if loss.isfinite() else None
+
+
+class SkippingByHand(Model):
+    def __init__(self, *args, **kwargs):
+        super().__init__(*args, **kwargs)
+        self.automatic_optimization = False
+
+    def training_step(self, batch):
+        if (loss := super().training_step(batch)).isfinite():
+            self.optimizers().zero_grad()
+            self.manual_backward(loss)
+            self.optimizers().step()
+
+
+class Scheduled(Model):
+    def configure_optimizers(self):
+        optimizer, length = super().configure_optimizers(), self.trainer.estimated_stepping_batches
+        schedule = torch.optim.lr_scheduler.OneCycleLR(
+            optimizer, 0.02, length, cycle_momentum=False
+        )
+        return [optimizer], [{"scheduler": schedule, "interval": "step"}]
+
+
+regressor = partial(Model, squared, 1)
+
+
+def blobs(*sizes, distance=3.0):
+    torch.manual_seed(1)
+    labels = torch.arange(len(sizes)).repeat_interleave(torch.tensor(sizes))
+    labels = labels[torch.randperm(len(labels))]
+    inputs = torch.randn(len(labels), 8) + distance * functional.one_hot(labels, 8)
+    return TensorDataset(inputs, labels)
+
+
+def plane(size=1024, slope=1.0, offset=0.0, noise=0.1):
+    torch.manual_seed(1)
+    inputs = torch.randn(size, 8)
+    return TensorDataset(inputs, slope * inputs.sum(1) + offset + noise * torch.randn(size))
+
+
+class Result(NamedTuple):
+    model: Model
+    printed: dict[str, str]
+    full: dict[str, str]
+
+    @property
+    def said(self):
+        (said,) = self.printed.values()
+        return said
+
+    def find(self, pattern):
+        found = re.search(pattern, self.said)
+        assert found, self.said
+        return [float(each) for each in found.groups()]
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+    monkeypatch.setattr("time.perf_counter", stopped_clock)  # no budget depends on the machine
+    monkeypatch.setattr("matplotlib.figure.Figure.savefig", lambda *args, **kwargs: None)
+
+    def fit(model, data, *kinds, size=32, shuffle=True, **settings):
+        (file := tmp_path / "terminal.txt").unlink(missing_ok=True)
+        transcript, callbacks = Transcript(file), [kind() for kind in kinds]
+        logger = CSVLogger(tmp_path, name="", version="")
+        settings = {"max_epochs": 4, "logger": logger, "log_every_n_steps": 1} | settings
+        fitter = trainer(tmp_path, callbacks=[*callbacks, transcript], **settings)
+        fitter.fit(model, DataLoader(data, size, shuffle=shuffle))
+        printed, names = {}, [kind.__name__ for kind in kinds]
+        for name in names:
+            start, *_, end = transcript.of(name)
+            check_layout(start, end)
+            printed[name] = " ".join(end.split())
+        stored = json.loads((tmp_path / "findings.json").read_text())["plugins"] if kinds else {}
+        return Result(model, printed, {name: stored[name]["end"] for name in names})
+
+    return fit
+
+
+def listed(tmp_path, column="index"):
+    with (tmp_path / "hard_samples.csv").open() as file:
+        return [int(row[column]) for row in csv.DictReader(file)]
+
+
+def without(data, indices):
+    return Subset(data, sorted(set(range(len(data))) - set(map(int, indices))))
+
+
+# Healthy runs.
+
+CONTROLS = {
+    "balanced": lambda: (Model(), blobs(256, 256, 256, 256), {}),
+    "rare class": lambda: (Model(), blobs(330, 330, 334, 30), {}),
+    "binary, imbalanced": lambda: (Model(binary, 1), blobs(974, 50, distance=1.5), {}),
+    "regression": lambda: (regressor(), plane(), {}),
+    "warm-up and decay": lambda: (Scheduled(), blobs(256, 256, 256, 256), {}),
+    "clipping": lambda: (regressor(), plane(noise=1.0), {"gradient_clip_val": 4.0}),
+}
+
+
+@pytest.mark.parametrize("name", CONTROLS)
+@pytest.mark.parametrize(
+    "kinds",
+    [(HardSampleMonitor, TailIndexMonitor, CriticalBatchSizeMonitor), (PrioritySampling,)],
+    ids=["monitors", "sampling"],
+)
+def test_a_healthy_run_alarms_nobody(run, name, kinds):
+    model, data, settings = CONTROLS[name]()
+    result = run(model, data, *kinds, **settings)
+    assert not [said for said in result.printed.values() if ALARMS.search(said)]
+    has_rare_class = name in ("rare class", "binary, imbalanced")
+    if HardSampleMonitor in kinds:
+        assert ("hard as a whole" in result.printed["HardSampleMonitor"]) == has_rare_class
+
+
+# HardSampleMonitor and PrioritySampling.
+
+
+@pytest.mark.parametrize("sizes", [(256,) * 4, (330, 330, 334, 30)], ids=["balanced", "rare class"])
+def test_wrong_labels(run, tmp_path, sizes):
+    data = blobs(*sizes, distance=4.0)
+    labels, right = data.tensors[1], data.tensors[1].clone()
+    labels[::16] = (labels[::16] + 1) % 3
+    result = run(Model(), data, HardSampleMonitor)
+    named = result.find(r"inspect the hardest samples, first at indices (\d+), (\d+), (\d+)\.")
+    assert [index % 16 for index in named] == [0] * 3
+    assert "A group stands out, as wrong labels do." in result.said
+    inspected = listed(tmp_path)[:80]
+    labels[inspected] = right[inspected]
+    assert (labels != right).sum() <= 3
+    assert not ALARMS.search(run(Model(), data, HardSampleMonitor).said)
+
+
+@pytest.mark.parametrize(("loss", "width"), [(functional.cross_entropy, 2), (binary, 1)])
+def test_a_rare_class_is_not_taken_for_wrong_labels(run, loss, width):
+    data = blobs(1000, 24, distance=1.5)
+    rare = TensorDataset(*data[data.tensors[1] == 1])
+    result = run(Model(loss, width), data, HardSampleMonitor)
+    assert "class 1 (2.3% of the samples) is hard as a whole" in result.said
+    assert "Keep such a class" in result.said
+    assert not ALARMS.search(result.said)
+    assert "Class weights help" in result.full["HardSampleMonitor"]
+    if width == 2:
+        weighted = run(Model(partial(loss, weight=torch.tensor([1.0, 40.0])), 2), data)
+        assert weighted.model.loss_on(rare) < result.model.loss_on(rare) / 2
+
+
+def normalized():
+    return nn.Sequential(nn.BatchNorm1d(32), nn.ReLU())
+
+
+def by_hand(outputs, targets):
+    return (outputs[:, 0] - targets).square().mean()
+
+
+NAN_RUNS = {
+    "ruins the weights": (regressor, {}),
+    "accumulated": (regressor, {"accumulate_grad_batches": 3}),
+    "batch norm": (partial(regressor, middle=normalized), {}),
+    "first batch, batch norm": (partial(regressor, middle=normalized), {"size": 512}),
+    "skipped": (partial(Skipping, squared, 1), {}),
+    "skipped, one epoch": (partial(Skipping, squared, 1), {"max_epochs": 1}),
+    "skipped, batch norm": (partial(Skipping, squared, 1, middle=normalized), {}),
+    "skipped, own loss": (partial(Skipping, by_hand, 1), {}),
+    "skipped by hand": (partial(SkippingByHand, squared, 1), {}),
+}
+
+
+@pytest.mark.parametrize("name", NAN_RUNS)
+def test_a_sample_with_a_nan(run, tmp_path, name):
+    (make, settings), data = NAN_RUNS[name], plane(256)
+    data.tensors[0][137, 2] = math.nan
+    result = run(make(), data, HardSampleMonitor, **settings)
+    assert result.find(r": the loss is not finite at index (\d+), first in batch \d+\.") == [137]
+    assert "fix or remove" in result.said
+    assert "rain until" not in result.full["HardSampleMonitor"]
+    assert listed(tmp_path)[0] == 137
+    rest = without(data, [137])
+    fixed = run(make(), rest, HardSampleMonitor, **settings)
+    assert "not finite" not in fixed.full["HardSampleMonitor"]
+    assert math.isfinite(fixed.model.loss_on(rest))
+
+
+def test_a_nan_that_the_loss_makes_is_named_in_the_whole_data_set(run):
+    data = plane(256, offset=20.0)
+    data.tensors[1][[40, 200]] = -1.0
+    make = partial(Skipping, lambda outputs, targets: squared(outputs, targets.log()), 1)
+    part = Subset(data, range(255, 0, -1))
+    result = run(make(), part, HardSampleMonitor, shuffle=False)
+    said = "indices 200, 40 of the whole data set, first in batch 1. Check the data there."
+    assert said in result.said
+
+
+def test_a_run_that_is_too_short(run):
+    data = blobs(64, 64, 64, 64)
+    result = run(Model(), data, HardSampleMonitor, max_epochs=1)
+    (num,) = result.find(r"too short .* Train until each sample has been seen (\d+) times")
+    assert "inspect" in run(Model(), data, HardSampleMonitor, max_epochs=int(num)).said
+
+
+def test_priority_sampling_says_that_a_class_is_hard(run):
+    result = run(Model(width=2), blobs(1000, 24, distance=1.0), PrioritySampling)
+    assert "class 1 (2.3% of the samples) is hard as a whole." in result.said
+
+
+def test_priority_sampling_names_wrong_targets_in_the_whole_data_set(run):
+    data = plane(640)
+    data.tensors[1][[100, 300, 500]] += 20
+    part = Subset(data, range(639, 63, -1))
+    result = run(regressor(), part, PrioritySampling)
+    named = result.find(
+        r"wrong labels, first at indices (\d+), (\d+), (\d+) of the whole data set\."
+    )
+    assert sorted(named) == [100, 300, 500]
+    assert f"hardest samples {named[0]:.0f} (" in result.full["PrioritySampling"]
+    rest = without(data, named)
+    fixed = run(regressor(), rest, PrioritySampling)
+    assert fixed.model.loss_on(rest) < result.model.loss_on(rest) / 2
+
+
+# TailIndexMonitor.
+
+
+@pytest.mark.parametrize(
+    "optimizer", [partial(Adam, lr=0.01), partial(SGD, lr=0.002, momentum=0.9)], ids=["Adam", "SGD"]
+)
+def test_late_spikes_after_large_first_steps(run, optimizer):
+    clean, data, steps = plane(32 * 600, 2, 10), plane(32 * 600, 2, 10), [400, 470, 596]
+    for step in steps:
+        data.tensors[1][32 * step : 32 * (step + 1)] += 3
+    fit, make = partial(run, max_epochs=1, shuffle=False), partial(regressor, optimizer=optimizer)
+    result = fit(make(), data, TailIndexMonitor)
+    step, value = result.find(
+        r"spiked \d+ times, most at step (\d+)\. Set `gradient_clip_val=(\S+)`"
+    )
+    assert step in steps
+    assert value < min(result.model.norms[step] for step in steps) / 3
+    above = [norm > value for norm in result.model.norms]
+    assert result.find(r"(\d+)% of steps exceed it") == [pytest.approx(100 * fmean(above), abs=2)]
+    clipped = fit(make(), data, gradient_clip_val=value)
+    assert clipped.model.loss_on(clean) < result.model.loss_on(clean) / 2
+
+
+@pytest.mark.parametrize("num_steps", [138, 200], ids=["stopped at once", "continued"])
+def test_one_batch_with_a_nan(run, num_steps):
+    data = plane(32 * 200)
+    data.tensors[0][32 * 137 + 5, 0] = math.nan
+    fit = partial(run, max_epochs=1, max_steps=num_steps, shuffle=False)
+    said = fit(regressor(), data, TailIndexMonitor).said
+    assert "has not been finite since step 137. It had not grown before." in said
+    assert "learning rate" not in said
+    assert "`HardSampleMonitor` names the sample" in said
+    rest = without(data, fit(regressor(), data, HardSampleMonitor).find(r"at index (\d+)"))
+    assert math.isfinite(fit(regressor(), rest).model.loss_on(rest))
+
+
+@pytest.mark.parametrize("lr", [0.3, 30.0])
+def test_a_learning_rate_that_is_too_high(run, lr):
+    data = plane()
+    make = lambda lr: regressor(optimizer=partial(SGD, lr=lr))  # noqa: E731  # short
+    result = run(make(lr), data, TailIndexMonitor, HardSampleMonitor, max_epochs=2)
+    step = next(k for k, norm in enumerate(result.model.norms) if not math.isfinite(norm))
+    said = result.printed["TailIndexMonitor"]
+    assert f"has not been finite since step {step}. It grew to" in said
+    assert "try a lower learning rate" in said
+    assert "or lower the learning rate" in result.printed["HardSampleMonitor"]
+    assert run(make(0.03), data, max_epochs=2).model.loss_on(data) < 1
+
+
+def test_clipping_of_every_step_under_sgd(run):
+    data, fit = plane(32 * 150, 3), partial(run, max_epochs=1)
+    make = partial(regressor, optimizer=partial(SGD, lr=0.003))
+    result = fit(make(), data, TailIndexMonitor, gradient_clip_val=1.0)
+    pattern = r"About (\d+)% of the steps were clipped, so SGD ran at (\S+)% of its learning rate\. Try `\w+=(\S+)`"
+    fraction, factor, value = result.find(pattern)
+    norms = result.model.norms
+    assert fraction == pytest.approx(100 * fmean(norm > 1 for norm in norms), abs=1)
+    assert factor == pytest.approx(100 * fmean(min(1 / norm, 1) for norm in norms), rel=0.03)
+    raised = fit(make(), data, TailIndexMonitor, gradient_clip_val=value)
+    assert raised.model.loss_on(data) < result.model.loss_on(data) / 10
+    assert "were clipped" not in raised.said
+
+
+def test_clipping_of_every_step_under_adam(run):
+    data = plane(32 * 150, noise=1.0)
+    clipped = run(regressor(), data, TailIndexMonitor, max_epochs=1, gradient_clip_val=0.1)
+    assert "About 100% of the steps were clipped, which matters little under Adam." in clipped.said
+    free = run(regressor(), data, max_epochs=1)
+    assert clipped.model.loss_on(data) == pytest.approx(free.model.loss_on(data), rel=0.1)
+
+
+# CriticalBatchSizeMonitor.
+
+
+def test_a_batch_far_below_the_noise_scale(run):
+    data, make = plane(4096, noise=3.0), lambda lr: regressor(optimizer=partial(Adam, lr=lr))
+    result = run(make(1e-3), data, CriticalBatchSizeMonitor, size=4, max_epochs=1)
+    pattern = (
+        r"Batch size (\d+) would take about (\S+) times the steps, at (\S+) times the learning"
+    )
+    size, steps, rate = result.find(pattern)
+    fit = partial(run, max_epochs=-1, max_steps=round(1024 * steps))
+    clean = plane(4096, noise=0.0)
+    advised = fit(make(1e-3 * rate), data, size=int(size)).model.loss_on(clean)
+    assert advised < 1.5 * result.model.loss_on(clean)
+    assert advised < fit(make(1e-3), data, size=4).model.loss_on(clean) / 2
