@@ -1,6 +1,6 @@
 """HardSampleMonitor: average precision beside cleanlab, its closing message, its cost, and what it finds as published.
 
-Debian's ``dataset-fashion-mnist`` and ``fortunes`` have the data. ``--parts precision`` needs ``pip install cleanlab``.
+Debian's ``dataset-fashion-mnist`` and ``fortunes`` have the data. ``precision`` and ``imbalance`` need cleanlab.
 
     python benchmarks/wrong_labels.py --output docs/results
 """
@@ -37,6 +37,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_sgd import HardSampleMonitor
 from lightning_sgd._system.terminal import speak_to_any_terminal
+from lightning_sgd.functional.sampling._score_gap import MIN_GAP, score_gap
 from lightning_sgd.study.idx import DEBIAN_FOLDER, read_split
 from lightning_sgd.study.models import CNN, WarmupCosine
 
@@ -270,12 +271,12 @@ class Snapshots(HardSampleMonitor):
 
     def __init__(self) -> None:
         super().__init__(save_figure=False)
-        self.kept: list[tuple[Tensor, bool]] = []
+        self.kept: list[tuple[Tensor, str]] = []
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Take a snapshot."""
         self.look(trainer, pl_module)
-        self.kept.append((self.scores, "stands out" in self.describe_end(trainer, pl_module)))
+        self.kept.append((self.scores, self.describe_end(trainer, pl_module)))
 
 
 def findings(data: Images, num_seeds: int, folder: str, texts: Path) -> list[str]:
@@ -298,12 +299,46 @@ def findings(data: Images, num_seeds: int, folder: str, texts: Path) -> list[str
         for seed in range(1, num_seeds + 1):
             (noisy, wrong), monitor = corrupted(clean, fraction, seed), Snapshots()
             fit(noisy, seed, folder, monitor, make=make, num_epochs=12)
-            for epoch, (scores, stands_out) in enumerate(monitor.kept, start=1):
+            for epoch, (scores, said) in enumerate(monitor.kept, start=1):
                 precisions[epoch].append(average_precision_score(wrong, scores))
-                counts[epoch] += stands_out
+                counts[epoch] += "stands out" in said
         found = ", ".join(f"{fmean(precisions[x]):.2f}" for x in (1, 3, 12)) if fraction else "–"
         said = ", ".join(f"{counts[x]}/{num_seeds}" for x in (3, 12))
         lines.append(f"| {task} | {fraction:.0%} | {found} | {said} |")
+    return lines
+
+
+def imbalance(data: Images, num_seeds: int, folder: str) -> list[str]:
+    """Thin out classes, then rank the samples and count the findings after twelve epochs."""
+    images, labels = data[-30_000:]
+    chances = torch.rand(len(labels), generator=torch.Generator().manual_seed(0))
+    coats = labels == CLASSES.index("coat")
+    kinds = {
+        "one class of 1%": (chances < torch.where(coats, 0.1, 1.0), labels),
+        "long tail": (chances < 0.65**labels, labels),
+        "two classes, 97% and 3%": (chances < torch.where(coats, 0.3, 1.0), coats.long()),
+    }
+    lines = [
+        "| classes | wrong | average precision | of cleanlab | gap in all scores | group stands out | hard class |",
+        "|---" * 7 + "|",
+    ]
+    for (kind, (is_kept, classes)), fraction in product(kinds.items(), (0, 0.02, 0.1)):
+        clean = TensorDataset(images[is_kept][:4000], classes[is_kept][:4000])
+        recipe: Any = {"make": partial(mlp, 784, int(classes.max()) + 1), "num_epochs": 12}
+        precisions, findings = [], []
+        for seed in range(1, num_seeds + 1):
+            (noisy, wrong), monitor = corrupted(clean, fraction, seed), Snapshots()
+            fit(noisy, seed, folder, monitor, **recipe)
+            scores, said = monitor.kept[-1]
+            findings.append(
+                [score_gap(scores) > MIN_GAP, "stands out" in said, "as a whole" in said]
+            )
+            if fraction:
+                both = scores, cleanlab_scores(noisy, seed, folder, **recipe)
+                precisions.append([average_precision_score(wrong, each) for each in both])
+        cells = [f"{fmean(each):.2f}" for each in zip(*precisions, strict=True)] or ["–", "–"]
+        cells += [f"{sum(each)}/{num_seeds}" for each in zip(*findings, strict=True)]
+        lines.append(f"| {kind} | {fraction:.0%} | {' | '.join(cells)} |")
     return lines
 
 
@@ -386,7 +421,7 @@ def large(_data: Images, _num_seeds: int, folder: str) -> list[str]:
 def main() -> None:
     """Measure and print."""
     parts: dict[str, Callable[..., list[str]]] = {
-        part.__name__: part for part in (precision, findings, overhead, published, large)
+        part.__name__: part for part in (precision, findings, imbalance, overhead, published, large)
     }
     parser = argparse.ArgumentParser(
         description="Find wrong labels in images, texts and regression."
@@ -401,9 +436,9 @@ def main() -> None:
         "--output", type=Path, metavar="FOLDER", help="also write the results there"
     )
     options = parser.parse_args()
-    if "precision" in options.parts and find_spec("cleanlab") is None:
+    if {"precision", "imbalance"} & {*options.parts} and find_spec("cleanlab") is None:
         parser.error(
-            "cleanlab is not installed: run `pip install cleanlab`, or leave `precision` out of `--parts`"
+            "cleanlab is not installed: run `pip install cleanlab`, or leave out `precision` and `imbalance`"
         )
     for name in {"precision", "findings"}.intersection(options.parts):
         if not (options.texts / TOPICS[0]).exists():

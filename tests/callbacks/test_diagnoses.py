@@ -181,7 +181,7 @@ CONTROLS = {
 )
 def test_a_healthy_run_alarms_nobody(run, name, kinds):
     model, data, settings = CONTROLS[name]()
-    result = run(model, data, *kinds, **settings)
+    result = run(model, data, *kinds, max_epochs=6, **settings)
     assert not [said for said in result.printed.values() if ALARMS.search(said)]
     has_rare_class = name in ("rare class", "binary, imbalanced")
     if HardSampleMonitor in kinds:
@@ -379,3 +379,31 @@ def test_a_batch_far_below_the_noise_scale(run):
     advised = fit(make(1e-3 * rate), data, size=int(size)).model.loss_on(clean)
     assert advised < 1.5 * result.model.loss_on(clean)
     assert advised < fit(make(1e-3), data, size=4).model.loss_on(clean) / 2
+
+
+class Valley(LightningModule):
+    """The gradient of a sample is the sample plus ``curvature * weight[0]`` in its first coordinate."""
+
+    def __init__(self, curvature):
+        super().__init__()
+        self.weight, self.curvature, self.firsts = nn.Parameter(torch.zeros(100)), curvature, []
+
+    def training_step(self, batch):
+        return (batch[0] @ self.weight).mean() + self.curvature / 2 * self.weight[0] ** 2
+
+    def on_train_batch_end(self, *args):
+        self.firsts.append(0.25 + self.curvature * self.weight[0].item())
+
+    def configure_optimizers(self):
+        return SGD(self.parameters(), lr=1.0, momentum=0.9)
+
+
+@pytest.mark.parametrize("curvature", [0.3, 2.8, 3.2])
+def test_weights_that_oscillate_do_not_inflate_the_noise_scale(run, curvature):
+    """Training is stable up to a curvature of 3.8. Successive steps alone give 3 and 300 times the truth near it."""
+    torch.manual_seed(0)
+    data = TensorDataset(torch.randn(16 * 300, 100) + 0.25)
+    result = run(Valley(curvature), data, CriticalBatchSizeMonitor, size=16, max_epochs=1)
+    truth = 100 / fmean(99 * 0.25**2 + first**2 for first in result.model.firsts[150:])
+    assert result.find(r"noise scale (\S+) samples") == [pytest.approx(truth, rel=0.3)]
+    assert (result.model.trainer.callbacks[0].recorder is None) == (curvature > 2)

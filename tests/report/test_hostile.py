@@ -84,6 +84,20 @@ TABLES = {
     "x\n1\n2\n": ([(0, 1.0), (1, 2.0)], ["no `step` column"]),
     "step,y,x\n5,,\n5,1,\n\n0, ,2\n": ([(0, 2.0)], []),
     '"step","x"\n"0","1"\n': ([(0, 1.0)], []),
+    "step;x\n10;0,5\n1.200;3,5E-05\n2.000;7\n": ([(10, 0.5), (1200, 3.5e-5), (2000, 7.0)], []),
+    "step;x\n1;0,5\n2;nan\n3;n/a\n4;-inf\n": ([(1, 0.5), (2, math.nan), (4, -math.inf)], []),
+    "step;x\n1;1,250\n": ([(1, 1.25)], ["could separate thousands"]),
+    'step,x\n"1,200",25%\n': ([(1200, 0.25)], []),
+    "step,phase,x\n1,warm-up,2\n2,decay,3\n": ([(1, 2.0), (2, 3.0)], ["'warm-up' in `phase`"]),
+    "step,x\n1,2\n2,#REF!\nTotal,2\n": ([(1, 2.0)], ["'#REF!' in `x`, 'Total' in `step`"]),
+    "Run 7, second try\n\nstep;x;y\n1;2;3\n2;3;4\n": ([(1, 2.0), (2, 3.0)], []),
+    "Results\nx,y\n2,3\n3,4\n": ([(0, 2.0), (1, 3.0)], ["no `step` column"]),
+    "sep=;\nstep;x\n1;2\n": ([(1, 2.0)], []),
+    "sep=^\nstep^x^a^b^c^d\n1^2^^^^\n": ([(1, 2.0)], []),
+    "step,x\n0,1\nstep,x,y\n1,2,3\n2,3,4\n": (
+        [(0, 1.0), (1, 2.0), (2, 3.0)],
+        ["longer", "repeated"],
+    ),
 }
 
 
@@ -96,6 +110,13 @@ def test_unusual_tables(run, text, expected):
     assert len(notes) == len(words)
     assert all(any(word in note for note in notes) for word in words)
     printed(run)  # whatever the numbers, the report comes
+
+
+def test_step_and_epoch_are_no_metrics_in_any_case(run):
+    (run / "metrics.csv").write_text("EPOCH,Step,Loss\n0,10,2\n")
+    assert read_csv(run / "metrics.csv") == ({"Loss": Series([10], [2.0])}, [])
+    (run / "metrics.csv").write_text("step,Step\n10,2\n")
+    assert read_csv(run / "metrics.csv") == ({"Step": Series([10], [2.0])}, [])
 
 
 def test_columns_of_the_same_name_are_numbered(run):

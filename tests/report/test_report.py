@@ -207,7 +207,7 @@ def test_the_folder_itself_goes_before_what_is_below_it(run):
         ("epoch,step,train/loss\n0,0,\n", r"'.*metrics\.csv' contains no metrics"),
         (
             "epoch,step,train/loss\n0,0,low\n",
-            r"'.*metrics\.csv' contains a non-numeric value: 'low'",
+            r"'.*metrics\.csv' contains no metrics: non-numeric .* 'low' in `train/loss`",
         ),
     ],
 )

@@ -32,8 +32,7 @@ from lightning_sgd.functional.precision import accumulation_dtype
 
 MIN_MOMENTUM = 0.4
 """Below this, successive gradients are too far apart to be extrapolated. Nesterov's 0.9 amounts to 0.43."""
-_DECAY, _MAX_SIGNS = 0.98, 20.0
-"""Of the moving sums; and five standard deviations of that of the signs, if the gradients are independent."""
+_DECAY = 0.98
 _HEAVY_BALL = re.compile(
     r"(Paged|Fused|DeepSpeedCPU)?(SGD|RMSprop|AdamW?|Adamax|RAdam|NovoGrad)(\d+bit|Fp8)?"
 )
@@ -168,7 +167,7 @@ class Successive(Source):
 
     def __init__(self, num_coordinates: int | None) -> None:
         super().__init__(num_coordinates)
-        # Moving sums of the variance of a batch, its correction, ‖G‖², the rise of the products, and its sign.
+        # Moving sums of the variance of a batch, its correction, ‖G‖², the rise of the products, and its error.
         self._recent = torch.zeros(5)
 
     def first_step(self, step: int, stride: int) -> int | None:
@@ -189,11 +188,10 @@ class Successive(Source):
         terms = successive_terms(self.rows, momentum_of(trainer), size) * self._weights
         trace, signal = terms.sum(1)
         products = (torch.stack(rows[:-1]) * (row * self._weights)).sum(1)
-        rises, variance = products[:-1] - products[-1], trace / max(size, 1)
-        new = torch.stack(
-            [variance, signal - products[-1], signal, rises.mean(), rises.sign().mean()]
-        )
-        self._recent = _DECAY * upload(self._recent, new.device) + new.nan_to_num(0.0, 0.0, 0.0)
+        rise = products[:-1].mean() - products[-1]
+        new = torch.stack([trace / max(size, 1), signal - products[-1], signal, rise])
+        new, recent = new.nan_to_num(0.0, 0.0, 0.0), _DECAY * upload(self._recent, new.device)
+        self._recent = torch.cat([recent[:-1] + new, recent[-1:].hypot(new[-1:])])
         return terms
 
     def is_distorted(self, trainer: Trainer, is_small: bool) -> bool:
@@ -201,8 +199,8 @@ class Successive(Source):
 
         The extrapolation needs products that fall with the lag. At the edge of stability they rise, and it is too low.
         """
-        variance, correction, signal, rise, signs = self._recent.tolist()
-        oscillates = signs > _MAX_SIGNS and rise > signal / 8
+        variance, correction, signal, rise, error = self._recent.tolist()
+        oscillates = rise > max(4 * error, signal / 8)
         is_distorted = oscillates or (is_small and abs(correction) > variance / 4)
         return bool(reduce_max(trainer, [float(is_distorted)])[0])
 
