@@ -40,10 +40,15 @@ class Clipping(NamedTuple):
 
     def describe(self, norms: NormHistory, index: int, of: str, is_heavy: bool) -> str:
         """Return the spikes of an optimizer, what the threshold did, and a better one."""
-        norms, value = norms.without_small_spikes(), norms.clip_value
-        if value is None:
+        if (value := norms.clip_value) is None:
             return ""
-        spikes = f" The gradient norm{of} {describe_spikes(norms)}."
+        num_all, norms = norms.num_spikes, norms.with_spikes_above(1.5 * value)
+        spikes = f" The gradient norm{of} {describe_spikes(norms)}"
+        spikes += (
+            f" (small spikes left out: {num_all - norms.num_spikes})."
+            if num_all > norms.num_spikes
+            else "."
+        )
         fraction, factor = norms.clipping(self.threshold) if self.threshold else (0.0, 1.0)
         if fraction >= NEARLY_ALL and index < len(self.kinds):
             said = detail(spikes) + f" About {fraction:.0%} of the steps{of} were clipped"

@@ -662,3 +662,77 @@ def test_a_checkpoint_of_slurms_signal_handler_is_recognized(tmp_path, monkeypat
     monkeypatch.delenv("SLURM_ARRAY_JOB_ID", raising=False)
     fit(tmp_path, shuffled, Signal(), max_epochs=1)
     assert found == [False, True]
+
+
+class SkipsNaN(Witness):
+    def training_step(self, batch, batch_idx):
+        loss = super().training_step(batch, batch_idx)
+        return loss if loss.isfinite() else None
+
+
+@pytest.mark.filterwarnings("ignore:`training_step` returned `None`", "ignore:Be aware that")
+def test_a_failed_sample_is_still_named_after_resuming(tmp_path, caplog):
+    data = dataset()
+    data.tensors[0][7] = math.nan
+    saver = ModelCheckpoint(tmp_path, "first")
+    fit(
+        tmp_path,
+        lambda: DataLoader(data, 4),
+        HardSampleMonitor(),
+        saver,
+        module=SkipsNaN,
+        enable_checkpointing=True,
+        max_epochs=1,
+    )
+    caplog.clear()
+    monitor, loader = HardSampleMonitor(), lambda: DataLoader(dataset(), 4)
+    fit(tmp_path, loader, monitor, ckpt_path=tmp_path / "first.ckpt")
+    assert "the loss is not finite at index 7, first in batch 1." in caplog.text
+    assert json.loads((tmp_path / "hard_samples.json").read_text())[0][0] == "7"
+
+
+class Binary(Witness):
+    def __init__(self, loss):
+        super().__init__()
+        self.criterion = loss
+
+    def training_step(self, batch, batch_idx):
+        images, labels, indices = (each.flip(0) for each in batch)
+        logits = self.net(images)
+        self.seen += zip(indices.tolist(), (logits[:, 0] > 0).tolist(), strict=True)
+        return self.criterion(logits, labels)
+
+
+def with_logits(logits, labels, **settings):
+    targets = (labels[:, None] == 0).float()
+    return functional.binary_cross_entropy_with_logits(logits[:, :1], targets, **settings)
+
+
+BINARY = {
+    "logits": with_logits,
+    "unreduced": lambda *args: with_logits(*args, reduction="none").mean(),
+    "probabilities": lambda x, y: functional.binary_cross_entropy(
+        x[:, 0].sigmoid(), (y == 0).float()
+    ),
+}
+
+
+@pytest.mark.parametrize("name", BINARY)
+def test_a_binary_cross_entropy_has_labels_and_predictions(tmp_path, name):
+    model = fit(
+        tmp_path,
+        shuffled,
+        HardSampleMonitor(save_figure=False),
+        module=partial(Binary, BINARY[name]),
+    )
+    saved, predicted = torch.load(tmp_path / "hard_samples.pt"), dict(model.seen)
+    assert saved["label"].tolist() == (dataset().tensors[1] == 0).tolist()
+    assert saved["prediction"].tolist() == [predicted[index] for index in range(NUM)]
+
+
+def test_the_labels_of_a_cross_entropy_go_before_binary_ones(tmp_path):
+    module = partial(Binary, lambda *args: with_logits(*args) + functional.cross_entropy(*args))
+    fit(tmp_path, shuffled, HardSampleMonitor(save_figure=False), module=module)
+    assert (
+        torch.load(tmp_path / "hard_samples.pt")["label"].tolist() == dataset().tensors[1].tolist()
+    )

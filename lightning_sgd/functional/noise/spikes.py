@@ -76,26 +76,26 @@ class NormHistory:
         below = sum(count < fraction * counts[-1] for count in counts)
         return 2 ** (bins[below] / BINS_PER_OCTAVE) if bins else math.nan
 
-    def without_small_spikes(self) -> NormHistory:
-        """Leave out the spikes below twice the median of the run, since cutting them would clip most steps."""
-        floor = 2 * self.quantile(0.5)
-        spikes = {k: x for k, x in self.spikes.items() if self.peaks.get(k, math.inf) > floor}
-        return replace(
-            self, spikes=spikes, num_spikes=self.num_spikes - len(self.spikes) + len(spikes)
-        )
-
     @property
     def clip_value(self) -> float | None:
         """The 95th percentile of the norms without a spike, to two digits; ``None`` if there are too few.
 
-        It is at most the geometric mean of a spike and the median before it, but at least the median of the run.
+        It is lowered to the geometric mean of each large spike and the median before it, but not below the median of
+        the run. A spike is large from twice that median on, and from a twentieth of the largest one.
         """
         if sum(self.histogram.values()) < WARM_UP:
             return None
-        spikes = self.without_small_spikes().spikes
-        limits = (self.peaks.get(step, math.inf) / math.sqrt(x) for step, x in spikes.items())
-        value = max(min([self.quantile(SPARED), *limits]), self.quantile(0.5))
-        return float(f"{value:.2g}")
+        usual = self.quantile(0.5)
+        floor = max(2 * usual, max(self.peaks.values(), default=0.0) / 20)
+        limits = (x / math.sqrt(self.spikes[step]) for step, x in self.peaks.items() if x > floor)
+        return float(f"{max(min([self.quantile(SPARED), *limits]), usual):.2g}")
+
+    def with_spikes_above(self, norm: float) -> NormHistory:
+        """Return a copy without the smaller spikes."""
+        small = {step for step, peak in self.peaks.items() if peak <= norm}
+        spikes = {step: ratio for step, ratio in self.spikes.items() if step not in small}
+        peaks = {step: peak for step, peak in self.peaks.items() if step not in small}
+        return replace(self, spikes=spikes, peaks=peaks, num_spikes=self.num_spikes - len(small))
 
     @property
     def has_grown(self) -> bool:
