@@ -320,7 +320,8 @@ class PriorityRun:
             rows = f"{self.num_trained} of {self.num_rows} rows"
             drawn = f"{rows} trained on in {self.num_batches} batches"
         if self._has_diverged:
-            return f"{drawn}; no score of the last batch is finite. If training diverged, try a lower learning rate."
+            advice = "Check the data for NaN, or try a lower learning rate."
+            return f"{drawn}; no score of the last batch is finite. {advice}"
         by_token, classes = self.token_losses is not None, torch.from_numpy(self.classes)
         scores = table.scores if self.token_losses is None else self.token_losses
         scores = scores if by_token else scores.where(table.measured_at >= 0, UNKNOWN)
