@@ -235,7 +235,7 @@ class TailIndexMonitor(StepMonitor):
         failed = [each for each in self.gradient_norms.values() if each.failed_at is not None]
         if failed and has_diverged(pl_module):
             first = min(failed, key=lambda norms: norms.failed_at or 0)
-            return describe_divergence(first, is_complete=self._source.stride == 1)
+            return describe_divergence(first, len(trainer.optimizers))
         return super().describe_end(trainer, pl_module)
 
     def _describe_clipping(self, is_heavy: bool) -> str:

@@ -43,19 +43,17 @@ class Clipping(NamedTuple):
         if (value := norms.clip_value) is None:
             return ""
         num_all, norms = norms.num_spikes, norms.with_spikes_above(1.5 * value)
-        spikes = f" The gradient norm{of} {describe_spikes(norms)}"
-        spikes += (
-            f" (small spikes left out: {num_all - norms.num_spikes})."
-            if num_all > norms.num_spikes
-            else "."
+        small = f" (small ones left out: {num_all - norms.num_spikes})" * (
+            num_all > norms.num_spikes
         )
+        spikes = f" The gradient norm{of} {describe_spikes(norms)}{small}."
         fraction, factor = norms.clipping(self.threshold) if self.threshold else (0.0, 1.0)
         if fraction >= NEARLY_ALL and index < len(self.kinds):
             said = detail(spikes) + f" About {fraction:.0%} of the steps{of} were clipped"
             if self.kinds[index] in (Adam, AdamW):
-                return said + action(", which matters little under Adam.")
+                return said + action(", which matters little under Adam") + "."
             if self.kinds[index] is SGD:
-                said += f", so SGD ran at {100 * factor:.2g}% of its learning rate"
+                said += f", so SGD ran at {min(100 * factor, 99):.2g}% of its learning rate"
             return said + "." + action(f" Try `gradient_clip_val={value:g}`.")
         if not (norms.spikes or is_heavy):
             return ""
@@ -92,8 +90,9 @@ def describe_spikes(norms: NormHistory) -> str:
     return f"spiked {count}at {steps}, to up to {norms.spikes[largest[-1]]:.3g} times its median"
 
 
-def describe_divergence(norms: NormHistory, is_complete: bool) -> str:
-    """Tell a sudden NaN from a norm that grew; ``is_complete`` means that every step was read."""
+def describe_divergence(norms: NormHistory, num_optimizers: int) -> str:
+    """Tell a sudden NaN from a norm that grew, unless the time budget has left the steps before it unread."""
+    is_complete = (norms.failed_at or 0) - norms.last_step <= num_optimizers
     said = f"training diverged. The gradient norm has not been finite since step {norms.failed_at}"
     if norms.has_grown:
         return f"{said}. It grew to {2 ** norms.recent[-1]:.2g} before; try a lower learning rate."

@@ -6,7 +6,6 @@ import csv
 import io
 import math
 import re
-import string
 from array import array
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -89,10 +88,10 @@ class _Table:
 
     def detect(self, sample: str) -> int:
         """Find the delimiter and the decimal mark as for any table, and return the number of lines above the header."""
-        if not sample.strip(string.whitespace + ',;|"'):
+        try:
+            layout = (file := CsvFile(self.path, sample.encode())).layout()
+        except ValueError:  # empty or no text, which shows again when it is read
             return 0
-        file = CsvFile(self.path, sample.encode())
-        layout = file.layout()
         rows = file.head(layout.delimiter)
         # A log may have a wider header further down.
         header = next((x for x in rows if any(y.lower() in STEP_NAMES for y in x.names)), layout)

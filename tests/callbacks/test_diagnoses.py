@@ -31,6 +31,7 @@ from lightning_sgd import (
     PrioritySampling,
     TailIndexMonitor,
 )
+from lightning_sgd.callbacks._monitoring.recorders.gradient_window import GradientWindow
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:Experiment logs directory", "ignore:`training_step` returned `None`"
@@ -327,6 +328,15 @@ def test_one_batch_with_a_nan(run, num_steps):
     assert "`HardSampleMonitor` names the sample" in said
     rest = without(data, fit(regressor(), data, HardSampleMonitor).find(r"at index (\d+)"))
     assert math.isfinite(fit(regressor(), rest).model.loss_on(rest))
+
+
+def test_unread_steps_leave_the_cause_of_a_nan_open(run, monkeypatch):
+    monkeypatch.setattr(GradientWindow, "stride", 10)
+    monkeypatch.setattr(TailIndexMonitor, "_pace", lambda *args: None)
+    data = plane(32 * 80)
+    data.tensors[0][32 * 57, 0] = math.nan
+    said = run(regressor(), data, TailIndexMonitor, max_epochs=1, shuffle=False).said
+    assert "since step 60 at the latest, and was finite at step 50. Check the data" in said
 
 
 @pytest.mark.parametrize("lr", [0.3, 30.0])

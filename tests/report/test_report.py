@@ -203,6 +203,7 @@ def test_the_folder_itself_goes_before_what_is_below_it(run):
     [
         (None, r"no metrics\.csv in or below '.*': train with Lightning's CSVLogger"),
         ("", r"'.*metrics\.csv' contains no metrics"),
+        ("sep=;\n", r"'.*metrics\.csv' contains no metrics"),
         ("epoch,step,train/loss\n", r"'.*metrics\.csv' contains no metrics"),
         ("epoch,step,train/loss\n0,0,\n", r"'.*metrics\.csv' contains no metrics"),
         (

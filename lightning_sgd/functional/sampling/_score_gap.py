@@ -13,7 +13,9 @@ MIN_GAP = 1.5
 
 
 def hard_classes(scores: Tensor, labels: Tensor) -> list[int]:
-    """Return the classes of at least 3 samples whose median score exceeds 90% of the other scores, hardest first.
+    """Return the classes whose median score exceeds 90% of the other scores, hardest first.
+
+    They have at least 3 samples, and less than half of all.
 
     Example:
         >>> hard_classes(torch.arange(40.0), torch.tensor([0, 1] * 18 + [2] * 4))
@@ -26,7 +28,8 @@ def hard_classes(scores: Tensor, labels: Tensor) -> list[int]:
     middles = ranked[order].argsort(kind="stable")[sizes.cumsum() - sizes + sizes // 2]
     # Counted by value, so that ties make no class hard.
     places = np.searchsorted(-values[order], -values[order[middles]], side="right") - 1
-    is_hard = (places - sizes // 2 < 0.1 * (len(order) - sizes)) & (sizes >= 3)
+    is_hard = places - sizes // 2 < 0.1 * (len(order) - sizes)
+    is_hard &= (sizes >= 3) & (2 * sizes < len(order))
     return [int(each) for each in classes[is_hard][places[is_hard].argsort()]]
 
 

@@ -59,6 +59,7 @@ def test_ties_and_missing_values_make_no_class_hard():
     assert hard_classes(torch.zeros(100), labels) == []
     assert hard_classes(torch.full((100,), torch.nan), labels) == []
     assert hard_classes(torch.arange(100.0), torch.full((100,), -1)) == []
+    assert hard_classes(torch.arange(100.0), labels) == [], "beside a small, easy class"
 
 
 @pytest.mark.parametrize(
