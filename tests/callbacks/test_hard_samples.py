@@ -678,14 +678,14 @@ def test_a_failed_sample_is_still_named_after_resuming(tmp_path, caplog):
     fit(
         tmp_path,
         lambda: DataLoader(data, 4),
-        HardSampleMonitor(),
+        HardSampleMonitor(save_figure=False),
         saver,
         module=SkipsNaN,
         enable_checkpointing=True,
         max_epochs=1,
     )
     caplog.clear()
-    monitor, loader = HardSampleMonitor(), lambda: DataLoader(dataset(), 4)
+    monitor, loader = HardSampleMonitor(save_figure=False), lambda: DataLoader(dataset(), 4)
     fit(tmp_path, loader, monitor, ckpt_path=tmp_path / "first.ckpt")
     assert "the loss is not finite at index 7, first in batch 1." in caplog.text
     assert json.loads((tmp_path / "hard_samples.json").read_text())[0][0] == "7"
