@@ -132,7 +132,9 @@ class Result(NamedTuple):
 
 @pytest.fixture
 def run(tmp_path, monkeypatch):
-    monkeypatch.setattr("time.perf_counter", stopped_clock)  # no budget depends on the machine
+    # A fixed number of measurements takes the place of the time budget, which depends on the machine.
+    monkeypatch.setattr("time.perf_counter", stopped_clock)
+    monkeypatch.setattr("lightning_sgd.callbacks._monitoring.step_monitor.NUM_POINTS", 15)
     monkeypatch.setattr("matplotlib.figure.Figure.savefig", lambda *args, **kwargs: None)
 
     def fit(model, data, *kinds, size=32, shuffle=True, **settings):
@@ -267,6 +269,16 @@ def test_a_nan_that_the_loss_makes_is_named_in_the_whole_data_set(run):
     assert said in result.said
 
 
+def test_samples_that_fail_after_the_weights_are_not_named(run):
+    data = plane(256, offset=20.0)
+    data.tensors[1][100] = -1.0
+    make = partial(Model, lambda outputs, targets: squared(outputs, targets.log()), 1)
+    said = run(make(), data, HardSampleMonitor, shuffle=False).said
+    assert "not finite at index 100, first in batch 3. Check the data there, or lower" in said
+    rest = without(data, [100])
+    assert math.isfinite(run(make(), rest).model.loss_on(rest))
+
+
 def test_a_run_that_is_too_short(run):
     data = blobs(64, 64, 64, 64)
     result = run(Model(), data, HardSampleMonitor, max_epochs=1)
@@ -341,8 +353,7 @@ def test_unread_steps_leave_the_cause_of_a_nan_open(run, monkeypatch):
 
 @pytest.mark.parametrize("lr", [0.3, 30.0])
 def test_a_learning_rate_that_is_too_high(run, lr):
-    data = plane()
-    make = lambda lr: regressor(optimizer=partial(SGD, lr=lr))  # noqa: E731  # short
+    data, make = plane(), lambda lr: regressor(optimizer=partial(SGD, lr=lr))
     result = run(make(lr), data, TailIndexMonitor, HardSampleMonitor, max_epochs=2)
     step = next(k for k, norm in enumerate(result.model.norms) if not math.isfinite(norm))
     said = result.printed["TailIndexMonitor"]
