@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import pairwise
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from torch import Tensor
 
@@ -20,8 +20,19 @@ ROW_HEIGHT = 0.28
 """Inches per row and label."""
 CHARACTER_WIDTH = 0.07
 """Inches per character of a label."""
+PANEL_WIDTH = 2.8
 MAX_VECTOR_CELLS = 2000
 """An SVG holds one path per cell: of 10,000 matrices at 20 times it took 84 s and 39 MB."""
+
+
+class Panel(NamedTuple):
+    """Values of shape (times, matrices), and those of them that are drawn dark and bright."""
+
+    title: str
+    unit: str
+    times: Sequence[int]
+    values: Tensor
+    limits: tuple[float, float] = (0, 1)
 
 
 def draw_heat_map(
@@ -30,6 +41,7 @@ def draw_heat_map(
     times: Sequence[int],
     shares: Tensor,
     notes: Sequence[str] = (),
+    others: Sequence[Panel] = (),
 ) -> Figure:
     """Draw one row per matrix, from rank 0 (dark) to its maximum rank (bright), with at most ``MAX_LABELS`` labels.
 
@@ -39,21 +51,35 @@ def draw_heat_map(
         times: Optimizer steps of the measurements.
         shares: Fraction of the maximum rank, shape (times, matrices); NaN leaves a cell blank.
         notes: A text to the right of each row.
+        others: Further panels with the same rows.
     """
     from matplotlib.figure import Figure
     from matplotlib.ticker import MaxNLocator
 
     pattern, labels = shorten_names(names)
     height = 1.6 + ROW_HEIGHT * min(max(2, len(names)), MAX_LABELS)
-    width = 6.5 + CHARACTER_WIDTH * max(map(len, labels))
+    width = 6.5 + CHARACTER_WIDTH * max(map(len, labels)) + PANEL_WIDTH * len(others)
     figure = Figure(figsize=(width, height), layout="constrained")
-    axes = figure.subplots()
-    # Each step shows the nearest measurement, so that the axis ends at the last one.
-    middles = [(before + after) / 2 for before, after in pairwise(times)]
-    edges = [times[0], *middles, times[-1]] if middles else [times[0] - 0.5, times[0] + 0.5]
+    panels = Panel("Weights" * bool(others), "fraction of max. rank", times, shares), *others
+    widths = [2] + [1] * len(others)
+    (all_axes,) = figure.subplots(1, len(panels), sharey=True, squeeze=False, width_ratios=widths)
     rows = [index - 0.5 for index in range(len(names) + 1)]
-    image = axes.pcolormesh(edges, rows, shares.T.numpy(), cmap="cividis", vmin=0, vmax=1)
-    image.set_rasterized(shares.numel() > MAX_VECTOR_CELLS)
+    for axes, (name, unit, steps, values, (dark, bright)) in zip(all_axes, panels, strict=True):
+        # Each step shows the nearest measurement, so that the axis ends at the last one.
+        middles = [(before + after) / 2 for before, after in pairwise(steps)]
+        edges = [steps[0], *middles, steps[-1]] if middles else [steps[0] - 0.5, steps[0] + 0.5]
+        image = axes.pcolormesh(
+            edges, rows, values.T.numpy(), cmap="cividis" + "_r" * (dark > bright)
+        )
+        image.set_clim(sorted((dark, bright)))
+        image.set_rasterized(shares.numel() * len(panels) > MAX_VECTOR_CELLS)
+        axes.xaxis.set_major_locator(
+            MaxNLocator("auto", integer=True, steps=[1, 2, 5], min_n_ticks=1)
+        )
+        axes.set_xlabel("optimizer step")
+        axes.set_title(name, fontsize="medium")
+        figure.colorbar(image, ax=axes, label=unit, aspect=6 * height)
+    axes = all_axes[0]
     stride = -(-len(names) // MAX_LABELS)
     ticks = range(0, len(names), stride)
     axes.set_yticks(ticks, [_literal(label) for label in labels[::stride]])
@@ -62,11 +88,8 @@ def draw_heat_map(
     if stride > 1:
         axes.set_ylabel(f"{len(names):,} matrices, {len(ticks)} of them named")
     axes.invert_yaxis()
-    axes.xaxis.set_major_locator(MaxNLocator("auto", integer=True, steps=[1, 2, 5], min_n_ticks=1))
-    axes.set_xlabel("optimizer step")
     heading = title if pattern == "*" else f"{title}\n{elide(pattern, 80)}"
     figure.suptitle(_literal(heading), x=0.01, ha="left", fontsize="medium")
-    figure.colorbar(image, ax=axes, label="fraction of max. rank", aspect=6 * height)
     return figure
 
 

@@ -1,4 +1,4 @@
-"""Monitor the rank of weight matrices during training."""
+"""Monitor the rank of weight matrices, and of the features that enter them, during training."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import torch
 from lightning.pytorch import LightningModule, Trainer
+from lightning.pytorch.callbacks import EarlyStopping, Timer
+from lightning.pytorch.utilities import rank_zero_info
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
@@ -18,16 +20,26 @@ from lightning_sgd._inputs.validation import (
     NoEffectWarning,
     expect,
     expect_switch,
+    warn_at_user_line,
     warn_outside_intended_use,
 )
+from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._run._message import action, detail
+from lightning_sgd._run.length import steps_per_batch
 from lightning_sgd._tensors.distributed import reduce_sum
 from lightning_sgd._tensors.shards import free_gathered_weights, is_sharded, refuse_flattened_model
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
-from lightning_sgd.callbacks._monitoring.look_schedule import Sizes
+from lightning_sgd.callbacks._monitoring.layer_names import elide
+from lightning_sgd.callbacks._monitoring.look_schedule import LookKind, Sizes
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.callbacks.rank_monitor.adapters import AdapterRank, describe_adapters
 from lightning_sgd.callbacks.rank_monitor.bound import BoundTracker
+from lightning_sgd.callbacks.rank_monitor.collapse import (
+    EXTREMES,
+    describe_collapse,
+    describe_extremes,
+)
+from lightning_sgd.callbacks.rank_monitor.features import FeatureTracker
 from lightning_sgd.callbacks.rank_monitor.heat_map import STEM, draw_heat_map
 from lightning_sgd.callbacks.rank_monitor.history import RankHistory, mean_over_alive
 from lightning_sgd.callbacks.rank_monitor.rotation import Rotation, estimate_cost
@@ -57,7 +69,7 @@ SIZES = Sizes(full=16, smallest=4, final=16)
 
 @check_arguments
 class RankMonitor(Monitor):
-    r"""Log how the rank of weight matrices falls during training.
+    r"""Log the rank of weight matrices and of their input features, and warn of a collapse.
 
     Mini-batch SGD with weight decay moves weight matrices towards low rank, the more so the larger learning rate and
     decay. For each matrix, the singular values :math:`\sigma_1 \ge \sigma_2 \ge \dots` give
@@ -71,6 +83,9 @@ class RankMonitor(Monitor):
 
     A LoRA adapter counts as one matrix, its update B·A, whose singular values are computed from the factors. Frozen
     matrices are left out until a measurement finds them trainable; a matrix that is frozen later keeps its last values.
+
+    The features that enter each layer are read in the training steps before a measurement, on rank 0. A warning says
+    if they no longer differ between samples, or if a layer has no live unit. A low rank alone is no such case.
 
     .. list-table::
         :header-rows: 1
@@ -86,8 +101,16 @@ class RankMonitor(Monitor):
           - matrices that are not finite or have shrunk to a millionth of their first norm
         * - ``rank/rank_utilization``
           - effective rank of B·A divided by r, averaged over the LoRA adapters
+        * - ``rank/feature_rank``
+          - RankMe of at most 256 rows of one batch's features, averaged over the layers
+        * - ``rank/feature_variation``
+          - fraction of the squared norm of these rows that varies between them, averaged over the layers
+        * - ``rank/dead_fraction``
+          - fraction of the input units that are zero in all rows (at least 32), averaged over the layers
+        * - ``rank/num_collapsed``
+          - layers whose input features have certainly collapsed or died
         * - ``rank/<measure>/<matrix>``
-          - the measure of one matrix, with ``log_layers``
+          - the measure of one matrix, or of its layer's features, with ``log_layers``
         * - ``rank/bound_<eps>``, ``rank/bound_vacuous_<eps>``
           - with ``log_bound``, the theoretical bound on the relative rank, and the fraction of matrices for which it
             is vacuous
@@ -95,7 +118,7 @@ class RankMonitor(Monitor):
     The closing message reports how much of r the adapters use and which rank fell most. A heat map shows all matrices.
 
     Cost: about m²n + 4/3·m³ operations per m × n matrix with m ≤ n, or 2(m + n)r² per adapter, divided among the ranks,
-    and three small all-reduces. The first and the final measurement cover all matrices. Those in between take them in
+    and four small all-reduces. The first and the final measurement cover all matrices. Those in between take them in
     rotation if ``max_overhead`` requires it; the means then use the latest value of each matrix. Training is bitwise
     identical with and without the monitor.
 
@@ -123,6 +146,7 @@ class RankMonitor(Monitor):
         save_figure: Save a heat map to the log directory and to loggers that support figures. Requires the
             ``report`` extra.
         include_frozen: Also measure frozen matrices, and include them in the means.
+        measure_features: Also measure the features that enter the layers. This takes no further forward pass.
 
     Raises:
         ValueError: If an argument is out of range, or the selection that was set leaves no matrix.
@@ -142,6 +166,10 @@ class RankMonitor(Monitor):
         "rank/effective_rank",
         "rank/frobenius_norm",
         "rank/num_dead",
+        "rank/feature_rank",
+        "rank/feature_variation",
+        "rank/dead_fraction",
+        "rank/num_collapsed",
         "rank/bound_*",
         "rank/*/*",
     )
@@ -166,7 +194,10 @@ class RankMonitor(Monitor):
         max_overhead: float | None = 0.01,
         save_figure: bool = True,
         include_frozen: bool = False,
+        *,
+        measure_features: bool = True,
     ) -> None:
+        expect_switch(measure_features, "measure_features")
         expect_switch(include_frozen, "include_frozen")
         expect(
             full_every_n_looks >= 1,
@@ -189,6 +220,10 @@ class RankMonitor(Monitor):
         self.bound_eps = bound_eps
         self.save_figure = save_figure
         self.include_frozen = include_frozen
+        self.measure_features = measure_features
+        self._features = FeatureTracker()
+        self._first_step: int | None = None  # until its features are logged
+        self._steps_per_batch, self._has_named_unseen = 1, False
         self.matrices: list[WeightMatrix] = []
         self._selected: list[WeightMatrix] = []  # frozen ones included
         self._max_ranks: list[int] = []
@@ -202,6 +237,7 @@ class RankMonitor(Monitor):
     def reset(self) -> None:
         """Clear history and bound."""
         self.history.clear()
+        self._features.load_state_dict({})
         self._bound_state, self._names, self._rotation = None, [], Rotation()
 
     def identity(self) -> dict[str, Any]:
@@ -238,6 +274,7 @@ class RankMonitor(Monitor):
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Choose the matrices, prepare the bound and take the first measurement."""
+        self._first_step = None
         if self._unsupported:
             super().on_train_start(trainer, pl_module)
             return
@@ -253,7 +290,17 @@ class RankMonitor(Monitor):
         )
         if self.bound is not None and self._bound_state is not None:
             self.bound.load_state_dict(self._bound_state)
+        self._steps_per_batch, self._has_named_unseen = steps_per_batch(trainer), False
+        self._first_step = None if self._features.times else trainer.global_step
         super().on_train_start(trainer, pl_module)
+
+    def on_train_batch_start(
+        self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
+    ) -> None:
+        """Observe the features of this batch, if it belongs to the first step or a measurement is near."""
+        if self.measure_features and not self._unsupported:
+            is_near = self._first_step is not None or self._is_near(trainer, batch_idx)
+            self._features.begin_batch(trainer, batch, is_near, self._guard.attempt)
 
     def on_before_optimizer_step(
         self, trainer: Trainer, pl_module: LightningModule, optimizer: Optimizer
@@ -269,12 +316,25 @@ class RankMonitor(Monitor):
         self._rotation.resume_unfrozen(self.matrices)
         if self.bound is not None:
             self.bound.after_batch()
+        if (unseen := self._features.end_batch()) is not None and not self._has_named_unseen:
+            self._has_named_unseen = True
+            if unseen:
+                names = elide(unseen[0], 40) + f" and {len(unseen) - 1:,} more" * (len(unseen) > 1)
+                rank_zero_info(
+                    f"RankMonitor: no features of {names} (compiled, sharded, fused or unused)."
+                )
         super().on_train_batch_end(trainer, pl_module, *args, **kwargs)
+        if self._first_step not in (None, trainer.global_step):
+            # The first measurement of the weights came before any forward pass.
+            self._first_step = None
+            if values := self._record_features(trainer):
+                self._log(trainer, values, num_uncounted=1)
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
     ) -> None:
         """Remove hooks from the modules."""
+        self._features.remove_hooks()
         if self.bound is not None:
             self.bound.remove_hooks()
 
@@ -283,6 +343,7 @@ class RankMonitor(Monitor):
         has_new = self._track_unfrozen(pl_module)
         if self.schedule.begin is None:
             seconds, num_bytes = estimate_cost(self.matrices, self.spectra)
+            num_bytes += self.measure_features * self._features.num_bytes
             self.expect_cost(trainer, seconds / trainer.world_size, num_bytes)
         if has_new or not self.history.times:  # every matrix needs a first value
             self.size = self.schedule.sizes.full
@@ -291,13 +352,13 @@ class RankMonitor(Monitor):
         # Frozen matrices that were asked for may change without gradients, as a moving average does.
         if not self.include_frozen and any(matrix.is_trainable for matrix in self.matrices):
             self._rotation.skip_frozen(self.matrices, chosen)
-        return self._record(trainer, table, chosen, full=True)
+        return self._record(trainer, table, chosen, full=True) | self._record_features(trainer)
 
     def cheap_look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Take only the measures that need no singular values but the largest."""
         chosen = self._rotation.take(self.matrices)
         table = self._measure(trainer, pl_module, self.norms, chosen)
-        return self._record(trainer, table, chosen, full=False)
+        return self._record(trainer, table, chosen, full=False) | self._record_features(trainer)
 
     def _wanted(self) -> list[WeightMatrix]:
         return self._readable(
@@ -337,6 +398,7 @@ class RankMonitor(Monitor):
         self._names = [matrix.name for matrix in matrices]
         self._max_ranks = [matrix.max_rank for matrix in matrices]
         self.history.widen(len(matrices))
+        self._features.track(matrices)
 
     def _track_unfrozen(self, pl_module: LightningModule) -> bool:
         """Start tracking the matrices that have become trainable, and return whether there were any."""
@@ -371,6 +433,49 @@ class RankMonitor(Monitor):
             values["rank/rank_utilization"] = fmean(each.utilization for each in adapters.values())
         return values if again else values | self._bounds(table)
 
+    def _record_features(self, trainer: Trainer) -> dict[str, float]:
+        """Measure what was observed, warn of a new collapse, and return the values to log."""
+        is_known = self._is_final or describe_collapse(self._features.latest())
+        if not (self.measure_features and self._features.measure(trainer, self._is_final)):
+            return {}
+        latest = self._features.latest()
+        if (found := describe_collapse(latest)) and trainer.is_global_zero and not is_known:
+            warn_at_user_line(f"RankMonitor found that {found}")
+        values = {"rank/num_collapsed": float(sum(each.since >= 0 for each in latest.values()))}
+        for key in EXTREMES:
+            known = {name: x for name, each in latest.items() if (x := getattr(each, key)) >= 0}
+            values |= {f"rank/{key}": fmean(known.values())} if known else {}
+            values |= {f"rank/{key}/{name}": x for name, x in known.items() if self.log_layers}
+        return values
+
+    def _is_near(self, trainer: Any, batch_idx: int) -> bool:
+        """Return whether a measurement may come within the window of batches that begins now."""
+        step, size = trainer.global_step, trainer.accumulate_grad_batches
+        end = batch_idx + (window := self._features.window)
+        is_last = trainer.is_last_batch or end >= trainer.num_training_batches
+        ahead = max((batch_idx % size + window) // size, is_last) * self._steps_per_batch
+        if is_last and self.unit == "epoch" and self.schedule.is_due(self._count(trainer) + 1):
+            return True
+        for each in trainer.callbacks:  # the final measurement may come early
+            if is_instance(each, Timer) and (left := each.time_remaining()) is not None:
+                if left * step <= 2 * ahead * each.time_elapsed():
+                    return True
+            elif (
+                is_last
+                and is_instance(each, EarlyStopping)
+                and each.wait_count + 1 >= each.patience
+            ):
+                return True
+        return self.is_due(trainer, ahead) or step + ahead >= self._run_length
+
+    def _look_if_affordable(self, *args: Any, **kwargs: Any) -> None:
+        super()._look_if_affordable(*args, **kwargs)
+        self._features.num_batches = 0
+
+    def _charge(self, trainer: Trainer, kind: LookKind, count: int, seconds: float) -> None:
+        observing, self._features.seconds = self._features.seconds, 0.0
+        super()._charge(trainer, kind, count, seconds + observing)
+
     def _adapters(self) -> dict[int, AdapterRank]:
         """Return the latest effective rank of each adapter, by column."""
         table = self.history.latest()
@@ -401,8 +506,8 @@ class RankMonitor(Monitor):
         return said + ", the bound is not applicable" + detail(" to this optimizer or precision")
 
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Return how much of r the adapters use, and which other ranks fell."""
-        adapters = self._adapters()
+        """Return how much of r the adapters use, which other ranks fell, and the state of the features."""
+        adapters, has_dead = self._adapters(), False
         finding, advice = describe_adapters(list(adapters.values())) if adapters else ("", "")
         advice, row = action(advice), self.spectra.keys.index(NORM)
         if num := sum(bool(self.history.tables[0][row, index] > 0) for index in adapters):
@@ -421,7 +526,15 @@ class RankMonitor(Monitor):
                 advice += action(
                     " Dead matrices have vanished or are not finite: check weight decay and learning rate."
                 )
-        return finding + "." + advice + self.too_few(trainer, len(self.history.headline().times))
+        latest, times = self._features.latest(), self._features.times
+        numbers = describe_extremes(latest, times[-1], trainer.global_step) if times else ""
+        advice += self.too_few(trainer, len(self.history.headline().times))
+        if not (collapse := describe_collapse(latest)):
+            return finding + "." + (detail(numbers) if has_dead else numbers) + advice
+        if has_dead:  # the likely cause
+            also = detail(f" Also, {collapse}{numbers}", " Features collapsed too.")
+            return finding + "." + also + advice
+        return collapse + detail(f"{numbers} In the weights, {finding}.{advice}")
 
     def publish(self, trainer: Trainer) -> str:
         """Publish the heat map."""
@@ -436,6 +549,7 @@ class RankMonitor(Monitor):
             **self.history.state_dict(),
             "names": list(self._names),
             "rotation": self._rotation.state_dict(),
+            "features": self._features.state_dict(),
             "bound": None if self.bound is None else self.bound.state_dict(),
         }
 
@@ -446,6 +560,7 @@ class RankMonitor(Monitor):
         self._bound_state = state_dict["bound"]
         self._names = list(state_dict["names"])
         self._rotation = Rotation(**state_dict.get("rotation", {}))
+        self._features.load_state_dict(state_dict.get("features", {}))
 
     def _bounds(self, table: Tensor) -> dict[str, float]:
         if self.bound is None:
@@ -465,7 +580,8 @@ class RankMonitor(Monitor):
         notes = [f"{value:.1f} / {max_rank}" for value, max_rank in final]
         fractions = values.where(values > 0, torch.nan) / torch.tensor(self._max_ranks)
         title = f"{quantity.capitalize()} (right: final / maximum; blank: zero or no value)"
-        return draw_heat_map(title, self._names, times, fractions, notes)
+        panels = self._features.panels(len(self._names))
+        return draw_heat_map(title, self._names, times, fractions, notes, panels)
 
     def results(self) -> dict[str, Any]:
         """Return the history, and the sizes of the matrices."""

@@ -84,7 +84,7 @@ def test_the_heat_map_is_readable_with_long_names_and_ends_with_the_run(tmp_path
     figure = monitor.plot()
     figure.draw_without_rendering()
     axes = figure.axes[0]
-    assert axes.get_position().width > 0.35
+    assert axes.get_position().width * figure.get_figwidth() > 3.5  # inches
     assert axes.get_xlim() == (0, 3)
     assert len({label.get_text() for label in axes.get_yticklabels()}) == 2 + 9
 

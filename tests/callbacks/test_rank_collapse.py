@@ -222,7 +222,7 @@ def test_a_matrix_that_shrinks_to_nothing_is_named_dead_and_left_out(tmp_path, c
 
     monitor = watch(every_n_steps=1, tol=[0.01])
     run = trainer(tmp_path, callbacks=[Kill(), monitor])
-    with caplog.at_level(logging.INFO):
+    with caplog.at_level(logging.INFO), pytest.warns(UserWarning, match="features collapsed"):
         run.fit(Wide(), batches())
     assert run.callback_metrics["rank/num_dead"] == 1
     alone = by_numpy(run.lightning_module.net[2].weight)["rank/effective_rank"]
