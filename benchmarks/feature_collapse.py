@@ -12,16 +12,17 @@ import argparse
 import logging
 import time
 import warnings
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import pairwise
+from itertools import pairwise, product
 from pathlib import Path
 from pydoc_data.topics import topics
+from statistics import fmean
 from typing import Any, NamedTuple
-from unittest.mock import patch
 
 import torch
-from lightning.pytorch import LightningModule, Trainer
+from lightning.pytorch import Callback, LightningModule, Trainer
 from sklearn.datasets import load_digits
 from torch import Tensor, nn
 from torch.nn import functional
@@ -34,6 +35,7 @@ from lightning_sgd.study.idx import DEBIAN_FOLDER, read_split
 
 DIGITS = load_digits()
 IMAGES, LABELS = torch.tensor(DIGITS.data).float() / 16, torch.tensor(DIGITS.target)
+FINDINGS = "Loss", "Rank of the weights", "Feature rank", "Variation", "Dead units", "Finding"
 HOOKS = (
     "on_fit_start",
     "on_train_start",
@@ -154,7 +156,7 @@ PAIRS: dict[str, Callable[[], Task]] = {
     "ReLU network, one task": partial(tasks, 3000),
 }
 OTHERS: dict[str, Callable[[], Task]] = {
-    "Classifier, 3,000 steps": lambda: Task(mlp(64, 128, 128, 32, 10), steps=3000),
+    "Classifier": lambda: Task(mlp(64, 128, 128, 32, 10), steps=3000),
     "Classifier, batch size 1": lambda: Task(mlp(64, 64, 16, 10), batch_size=1),
     "Binary classifier": lambda: Task(
         mlp(64, 64, 16, 16, 1),
@@ -169,79 +171,86 @@ OTHERS: dict[str, Callable[[], Task]] = {
     "CNN": cnn,
     "LSTM": lstm,
     "Post-norm transformer, warm-up": partial(transformer, False, 0.1, lr=1e-3, warm_up=50),
-    "Broken: post-norm transformer with dropout 0.1": partial(transformer, False, 0.1),
+    "Collapsed, but missed: post-norm, dropout 0.1": partial(transformer, False, 0.1),
 }
 
 
-class Result(NamedTuple):
-    """The cells of a row, and the fraction of the run's time that the monitor took."""
+class Losses(Callback):
+    """Keeps the losses of the last 20 steps."""
 
-    cells: str
-    seconds: float
-    overhead: float
+    def __init__(self) -> None:
+        self.values: deque[float] = deque(maxlen=20)
+
+    def on_train_batch_end(
+        self, trainer: Any, module: Any, outputs: Any, *_: Any, **__: Any
+    ) -> None:
+        """Note the loss."""
+        self.values.append(float(outputs["loss"]))
+
+
+class Result(NamedTuple):
+    """The cells of a row in the table of findings, and in that of times."""
+
+    findings: str
+    times: str
 
 
 def run(module: LightningModule, steps: int, **settings: Any) -> Result:
     """Train with the monitor, and time its hooks, also those within the step."""
-    monitor, spent = RankMonitor(save_figure=False, **settings), [0.0]
+    monitor, losses = RankMonitor(save_figure=False, **settings), Losses()
+    spent, features = defaultdict[str, float](float), monitor._features
 
-    def timed(hook: Callable[..., None], *args: Any) -> None:
-        begin, waiting = time.perf_counter(), monitor._features.seconds
-        hook(*args)
-        spent[0] += time.perf_counter() - begin + 0 * waiting
+    def timed(name: str, function: Callable[..., object], *args: Any) -> object:
+        if name == "end_batch" and features._hooks:
+            spent["in the step"] += features._hooks.seconds
+        begin, result = time.perf_counter(), function(*args)
+        spent[name] += time.perf_counter() - begin
+        return result
 
-    def end_batch(original: Callable[[], object]) -> object:
-        spent[0] += hooks.seconds if (hooks := monitor._features._hooks) else 0.0
-        return original()
-
-    for name in HOOKS:
-        setattr(monitor, name, partial(timed, getattr(monitor, name)))
+    for owner, name in *product([monitor], (*HOOKS, "_record_features")), (features, "end_batch"):
+        setattr(owner, name, partial(timed, name, getattr(owner, name)))
     quiet: dict[str, Any] = dict.fromkeys(
         ["logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"], False
     )
     trainer = Trainer(
-        accelerator="cpu", max_steps=steps, limit_val_batches=0, callbacks=[monitor], **quiet
+        accelerator="cpu",
+        max_steps=steps,
+        limit_val_batches=0,
+        callbacks=[monitor, losses],
+        **quiet,
     )
-    features, begin = monitor._features, time.perf_counter()
-    with patch.object(features, "end_batch", partial(end_batch, features.end_batch)):
-        trainer.fit(module)
-    seconds = time.perf_counter() - begin - spent[0]
+    timed("fit", trainer.fit, module)
+    total = sum(spent[name] for name in (*HOOKS, "in the step"))
+    own = sum(
+        spent[x] for x in ("on_train_batch_start", "in the step", "end_batch", "_record_features")
+    )
+    seconds, metrics = spent["fit"] - total, trainer.callback_metrics
     layers = [each for each in features.latest().values() if each.origin > DATA]
-    if not layers:
-        return Result("", seconds, spent[0] / seconds)
     said = monitor.describe_end(trainer, module)
-    verdict = said.partition(",")[0] if trainer.callback_metrics["rank/num_collapsed"] else "–"
     cells = (
-        f"{trainer.callback_metrics['rank/effective_rank']:.1f}",
+        f"{fmean(losses.values):.2f}",
+        f"{metrics['rank/effective_rank']:.1f}",
         f"{min(each.feature_rank for each in layers):.1f}".replace("nan", "–"),
         f"{min(each.feature_variation for each in layers):.2g}".replace("nan", "–"),
         f"{max(each.dead_fraction for each in layers):.0%}",
-        verdict,
+        said.partition(",")[0] if metrics["rank/num_collapsed"] else "–",
     )
-    return Result(" | ".join(cells), seconds, spent[0] / seconds)
+    times = f"{seconds:.0f} s | {len(features.times)} | {total / seconds:.1%} | {own / seconds:.1%}"
+    return Result(" | ".join(cells), times)
 
 
-def header(*more: str) -> list[str]:
+def header(*names: str) -> list[str]:
     """Return the head of a table."""
-    names = (
-        "Run",
-        "Rank of the weights",
-        "Feature rank",
-        "Variation",
-        "Dead units",
-        "Finding",
-        *more,
-    )
-    return [f"| {' | '.join(names)} |", "|---" * len(names) + "|"]
+    return [f"| Run | {' | '.join(names)} |", "|---" * (1 + len(names)) + "|"]
 
 
 def small(runs: dict[str, Callable[[], Task]], seed: int) -> Iterator[str]:
     """Yield a row for each run. Without a time budget, the measurements are repeatable."""
-    yield from header()
+    yield from header(*FINDINGS)
     for name, build in runs.items():
         torch.manual_seed(seed)
         module = build()
-        yield f"| {name} | {run(module, module.steps, max_overhead=None).cells} |"
+        yield f"| {name} | {run(module, module.steps, max_overhead=None).findings} |"
 
 
 def pretrained(seed: int) -> Iterator[str]:
@@ -276,13 +285,20 @@ def pretrained(seed: int) -> Iterator[str]:
         "MiniLM": (workloads.minilm, partial(texts, name="sentence-transformers/all-MiniLM-L6-v2")),
         "ResNet-18": (workloads.resnet18, images),
     }
-    yield from header("Training", "Overhead", "Of that, features")
+    results = {}
     for name, (build, data) in runs.items():
         torch.manual_seed(seed)
         module = build()
         module.samples = data(module)
-        result = run(module, 500)
-        yield f"| {name} | {result.cells} | {result.seconds:.0f} s | {result.overhead:.1%} | |"
+        results[name] = run(module, 400)
+    yield from header(*FINDINGS)
+    yield from (f"| {name} | {result.findings} |" for name, result in results.items())
+    results = {f"{name}, 400 steps": result for name, result in results.items()}
+    results["Small transformer, 1,000 steps"] = run(transformer(True), 1000)
+    results["Small MLP, 10,000 steps"] = run(Task(mlp(64, 128, 128, 32, 10)), 10_000)
+    yield ""
+    yield from header("Training", "Measurements", "Overhead", "Of that, features")
+    yield from (f"| {name} | {result.times} |" for name, result in results.items())
 
 
 def main() -> None:

@@ -17,8 +17,10 @@ from lightning_sgd.functional.spectra.features import choose_rows, rank_and_vari
 
 MIN_ROWS = 32
 """Fewer rows do not show whether a unit is dead."""
-COLLAPSED, ROUNDING = 1e-7, 1e-12
+COLLAPSED, COLLAPSED_IN_BFLOAT16, ROUNDING = 1e-6, 1e-5, 1e-12
 """The variation below which features have collapsed, and that of copies of one row."""
+MARGIN = 100
+"""The factor by which a variation must exceed a limit or an earlier value to count as healthy."""
 MAX_RANGE = 0.1
 """Of a unit over all rows, relative to the largest feature. A sample alone may be all padding or background."""
 PATIENCE = 200, 20
@@ -51,14 +53,16 @@ class Summary:
     live: Tensor | bool = False
     origin: int = DATA
     order: float = nan
+    limit: float = COLLAPSED
     num_rows: int = 0
     relative_range: float = 0.0  # infinite if a feature is not finite
     rank: float = nan
     variation: float = nan
     max_rank: float = nan
 
-    def add(self, inputs: Inputs, order: int, max_rows: int) -> None:
-        """Add a batch."""
+    def add(self, inputs: Inputs, order: int, max_rows: int, has_bfloat16: bool) -> None:
+        """Add a batch. Rounding to bfloat16 in any layer makes collapsed features differ."""
+        self.limit = COLLAPSED_IN_BFLOAT16 if has_bfloat16 else COLLAPSED
         low, high = torch.cat(inputs.extremes).double().aminmax(dim=0)
         peak = torch.maximum(-low, high)
         self.live, self.origin = (peak != 0) | self.live, max(self.origin, inputs.origin)
@@ -74,11 +78,13 @@ class Summary:
         is_known = self.num_rows >= MIN_ROWS and self.relative_range < inf
         dead = 1 - float(torch.as_tensor(self.live).double().mean()) if is_known else nan
         first = self.variation if isnan(before.first_variation) else before.first_variation
-        is_flat = self.variation < COLLAPSED and self.relative_range < MAX_RANGE
+        limit = self.limit * (MARGIN if before.since >= 0 else 1)
+        is_flat = self.variation < limit and self.relative_range < MAX_RANGE
         # Layers that are initialized near zero need time. Copies of one row, such as learned queries or a time step
         # that a batch shares, are constant by design.
-        is_stuck = (is_flat and self.variation > ROUNDING) or (dead == 1 and self.origin == LEARNED)
-        has_fallen = first >= COLLAPSED and (is_flat or dead == 1)
+        is_stuck = is_flat and ROUNDING < self.variation < MARGIN * first
+        is_stuck |= dead == 1 and self.origin == LEARNED
+        has_fallen = first >= MARGIN * self.limit and (is_flat or dead == 1)
         is_certain = has_fallen or (is_stuck and step >= PATIENCE[is_final])
         since, is_dead = before.since, before.is_dead
         if is_known and self.origin != DATA:
@@ -111,5 +117,6 @@ def describe_extremes(latest: Mapping[str, Features], step: int, end: int) -> st
         ]:
             value, name = extreme(known)
             limit = f" of {layers[name].max_rank:.0f}" * (key == "feature_rank")
-            said += ("," if said else ":") + text.format(value) + detail(f"{limit} ({name})")
+            short = ("," if said else ":") + text.format(value)
+            said += detail(f"{short}{limit} ({name})", short * (key != "feature_variation"))
     return said and " Features" + f" at step {step}" * (step < end) + said + "."

@@ -78,8 +78,9 @@ class FeatureTracker:
             return None
         self.remove_hooks()
         inputs, begin = hooks.wait(), time.perf_counter()
+        has_bfloat16 = any(each.extremes[0].dtype == torch.bfloat16 for each in inputs.values())
         for order, (name, each) in enumerate(inputs.items()):
-            self._summaries[name].add(each, order, self._max_rows)
+            self._summaries[name].add(each, order, self._max_rows, has_bfloat16)
         if not self.num_batches:
             fewest = min((each.num_rows for each in inputs.values()), default=MIN_ROWS)
             self.window = math.ceil(MIN_ROWS / fewest) + 1

@@ -29,6 +29,7 @@ from lightning_sgd import (
     CriticalBatchSizeMonitor,
     HardSampleMonitor,
     PrioritySampling,
+    RankMonitor,
     TailIndexMonitor,
 )
 from lightning_sgd.callbacks._monitoring import step_monitor
@@ -38,7 +39,9 @@ pytestmark = pytest.mark.filterwarnings(
     "ignore:Experiment logs directory", "ignore:`training_step` returned `None`"
 )
 
-ALARMS = re.compile("stands out|not finite|diverged|spiked|were clipped|too short|no valid|nothing")
+ALARMS = re.compile(
+    "stands out|not finite|diverged|spiked|were clipped|too short|no valid|nothing|collapsed|are dead"
+)
 
 
 def binary(logits, labels):
@@ -180,7 +183,10 @@ CONTROLS = {
 @pytest.mark.parametrize("name", CONTROLS)
 @pytest.mark.parametrize(
     "kinds",
-    [(HardSampleMonitor, TailIndexMonitor, CriticalBatchSizeMonitor), (PrioritySampling,)],
+    [
+        (HardSampleMonitor, TailIndexMonitor, CriticalBatchSizeMonitor, RankMonitor),
+        (PrioritySampling,),
+    ],
     ids=["monitors", "sampling"],
 )
 def test_a_healthy_run_alarms_nobody(run, name, kinds):
@@ -430,3 +436,56 @@ def test_weights_that_oscillate_do_not_inflate_the_noise_scale(run, monkeypatch,
     truth = 100 / fmean(99 * 0.25**2 + first**2 for first in result.model.firsts[150:])
     assert result.find(r"noise scale (\S+) samples") == [pytest.approx(truth, rel=0.3)]
     assert (result.model.trainer.callbacks[0].recorder is None) == (curvature > 2)
+
+
+# RankMonitor.
+
+
+class Transformer(Model):
+    def __init__(self, norm_first=False, lr=0.01):
+        super().__init__(optimizer=partial(Adam, lr=lr))
+        block = partial(nn.TransformerEncoderLayer, 32, 2, 64, 0.0, batch_first=True)
+        self.net = nn.Sequential(
+            nn.Linear(8, 32), *(block(norm_first=norm_first) for _ in range(6))
+        )
+        self.head = nn.Linear(32, 10)
+
+    def training_step(self, batch):
+        return self.loss(self.head(self.net(batch[0]).mean(1)), batch[1])
+
+
+@pytest.mark.parametrize(
+    "remedy", [{"norm_first": True}, {"lr": 1e-3}], ids=["pre-norm", "lower rate"]
+)
+def test_a_post_norm_transformer(run, remedy):
+    torch.manual_seed(0)
+    labels = torch.randint(10, (1280,))
+    data = TensorDataset(torch.rand(10, 8, 8)[labels] + 0.3 * torch.randn(1280, 8, 8), labels)
+    fit = partial(run, max_epochs=2)
+    with pytest.warns(UserWarning, match="RankMonitor found that the features collapsed by step"):
+        broken = fit(Transformer(), data, RankMonitor)
+    broken.find(r"collapsed by step (\d+), first at the input of (?:net|head)\.")
+    assert "Lower or warm up the learning rate, or use pre-norm" in broken.said
+    healthy = fit(Transformer(**remedy), data, RankMonitor)
+    assert not ALARMS.search(healthy.said)
+    ranks = []
+    for result in (broken, healthy):
+        values = torch.linalg.svdvals(result.model.net(data[:256][0]).mean(1).detach())
+        ranks.append(torch.special.entr(values / values.sum()).sum().exp())
+    assert ranks[0] < 1.1
+    assert ranks[1] > 5
+
+
+def test_dead_units(run):
+    def model(lr):
+        made = Model(optimizer=partial(Adam, lr=lr))
+        layers = (x for _ in range(3) for x in (nn.Linear(32, 32), nn.ReLU()))
+        made.net = nn.Sequential(*made.net[:2], *layers, nn.Linear(32, 8))
+        return made
+
+    data = blobs(256, 256, 256, 256)
+    with pytest.warns(UserWarning, match="RankMonitor found that all units are dead by step"):
+        broken = run(model(1.0), data, RankMonitor)
+    (index,) = broken.find(r"dead by step \d+, first at the input of net\.(\d)\.weight\. Lower the")
+    assert broken.model.net[: int(index)](data[:][0]).count_nonzero() == 0
+    assert not ALARMS.search(run(model(0.01), data, RankMonitor).said)

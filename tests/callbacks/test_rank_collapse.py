@@ -236,6 +236,8 @@ def test_two_ranks_share_the_work_and_agree(tmp_path):
         def on_train_end(self, trainer, pl_module):
             table = trainer.callbacks[0].history.tables[-1]
             torch.save(table, tmp_path / f"{trainer.world_size}-{trainer.global_rank}.pt")
+            rank = trainer.callback_metrics["rank/feature_rank"]
+            torch.save(rank, tmp_path / f"features-{trainer.world_size}-{trainer.global_rank}.pt")
 
     for devices in (1, 2):
         ddp = DDPStrategy(start_method="fork", timeout=HANG_TIMEOUT)
@@ -245,11 +247,15 @@ def test_two_ranks_share_the_work_and_agree(tmp_path):
             strategy=ddp if devices == 2 else "auto",
             callbacks=[watch(include=["net.*"]), Save()],
             max_epochs=1,
-            limit_train_batches=0 if devices == 0 else 1,
+            limit_train_batches=1,
+            use_distributed_sampler=False,
         ).fit(Wide(partial(torch.optim.SGD, lr=0.0)), batches())
     alone, first, second = (torch.load(tmp_path / f"{n}.pt") for n in ("1-0", "2-0", "2-1"))
     assert torch.equal(first, second)
     torch.testing.assert_close(first, alone)
+    assert (
+        len({float(torch.load(tmp_path / f"features-{n}.pt")) for n in ("1-0", "2-0", "2-1")}) == 1
+    )
 
 
 @pytest.mark.parametrize(

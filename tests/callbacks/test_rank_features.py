@@ -559,6 +559,37 @@ def test_a_layer_that_recovers_is_not_called_dead_at_the_end(tmp_path, caplog):
     assert "dead" not in caplog.text
 
 
+class Shrinks(Callback):
+    """Leaves the second layer with a bias of 1 and weights of a given size, by step."""
+
+    def __init__(self, sizes):
+        self.sizes = sizes
+
+    def on_train_batch_start(self, trainer, pl_module, *args):
+        if size := self.sizes.get(trainer.global_step):
+            pl_module.net[2].bias.data.fill_(1.0)
+            pl_module.net[2].weight.data.copy_(size * torch.eye(12, 16))
+
+
+@pytest.mark.parametrize(
+    ("precision", "expected"), [("32-true", [0, 0, 1, 1, 0]), ("bf16-mixed", [0, 1, 1, 1, 0])]
+)
+def test_the_limit_follows_the_precision_and_a_collapse_does_not_flicker(
+    tmp_path, precision, expected
+):
+    sizes, settings = (
+        Shrinks({1: 7e-3, 2: 1e-3, 3: 2e-2, 4: 1.0}),
+        {"precision": precision, "max_steps": 5},
+    )
+    with pytest.warns(UserWarning, match="features collapsed"):
+        values = fit(
+            tmp_path, Model(mlp, lr=0.0), loader(), watch(every_n_steps=1), [sizes], **settings
+        )
+    assert 1e-6 < values[2]["feature_variation/net.4.weight"] < 1e-5
+    assert 1e-5 < values[4]["feature_variation/net.4.weight"] < 1e-4
+    assert [each["num_collapsed"] for each in values.values()] == expected
+
+
 def test_features_that_are_not_finite_get_no_numbers(tmp_path):
     values = fit(
         tmp_path, Model(mlp), loader(), watch(every_n_steps=4), [Sets({3: torch.nan})], max_steps=6

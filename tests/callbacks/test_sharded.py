@@ -237,8 +237,24 @@ def assert_same_training(ours, expected):
     assert expected["metrics"][-1]
     assert len(ours["metrics"]) == len(expected["metrics"])
     for mine, theirs in zip(ours["metrics"], expected["metrics"], strict=True):
-        assert_close(mine, theirs)
+        assert_close(without_features(mine), without_features(theirs))
     assert_close(ours["weights"], expected["weights"])
+
+
+def without_features(metrics):
+    """They are those of rank 0's half of the batch."""
+    return {
+        key: x for key, x in metrics.items() if not key.startswith(("rank/feature", "rank/dead"))
+    }
+
+
+@pytest.mark.ranks
+def test_the_features_of_a_sharded_model_are_those_of_the_first_rank(found):
+    with torch.no_grad():
+        expected = lightning_sgd.RankMe()(Regression(sgd).net[:2](batches().dataset[0:8:2][0]))
+    for of_rank in found:
+        rank = of_rank["RankMonitor"]["metrics"][0]["rank/feature_rank/net.2.weight"]
+        assert rank == pytest.approx(float(expected), rel=1e-5)
 
 
 @pytest.mark.ranks

@@ -236,7 +236,12 @@ def check_compiled_modules(subject, folder):
     with_it, without = compare(subject, folder, make_module=compiled_classifier)
     keys = with_it.record.keys - without.record.keys
     if subject.observes:
-        assert keys == keys_of(subject, folder), sorted(keys)
+        # A compiled layer shows RankMonitor no input.
+        hidden = {
+            f"rank/{key}/net.1.weight"
+            for key in ("feature_rank", "feature_variation", "dead_fraction")
+        }
+        assert keys == keys_of(subject, folder) - hidden, sorted(keys)
 
 
 def check_two_ranks(subject, folder, timeout=HANG_SECONDS):
