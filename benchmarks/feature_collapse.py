@@ -182,7 +182,7 @@ class Losses(Callback):
         self.values: deque[float] = deque(maxlen=20)
 
     def on_train_batch_end(
-        self, trainer: Any, module: Any, outputs: Any, *_: Any, **__: Any
+        self, trainer: Any, pl_module: Any, outputs: Any, *_: Any, **__: Any
     ) -> None:
         """Note the loss."""
         self.values.append(float(outputs["loss"]))

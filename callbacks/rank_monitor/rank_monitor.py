@@ -224,6 +224,8 @@ class RankMonitor(Monitor):
         self._features = FeatureTracker()
         self._first_step: int | None = None  # until its features are logged
         self._steps_per_batch, self._has_named_unseen = 1, False
+        self._timers: list[Timer] = []
+        self._early_stops: list[EarlyStopping] = []
         self.matrices: list[WeightMatrix] = []
         self._selected: list[WeightMatrix] = []  # frozen ones included
         self._max_ranks: list[int] = []
@@ -291,6 +293,9 @@ class RankMonitor(Monitor):
         if self.bound is not None and self._bound_state is not None:
             self.bound.load_state_dict(self._bound_state)
         self._steps_per_batch, self._has_named_unseen = steps_per_batch(trainer), False
+        callbacks = trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
+        self._timers = [each for each in callbacks if is_instance(each, Timer)]
+        self._early_stops = [each for each in callbacks if is_instance(each, EarlyStopping)]
         self._first_step = None if self._features.times else trainer.global_step
         super().on_train_start(trainer, pl_module)
 
@@ -448,7 +453,7 @@ class RankMonitor(Monitor):
             values |= {f"rank/{key}/{name}": x for name, x in known.items() if self.log_layers}
         return values
 
-    def _is_near(self, trainer: Any, batch_idx: int) -> bool:
+    def _is_near(self, trainer: Trainer, batch_idx: int) -> bool:
         """Return whether a measurement may come within the window of batches that begins now."""
         step, size = trainer.global_step, trainer.accumulate_grad_batches
         end = batch_idx + (window := self._features.window)
@@ -456,15 +461,12 @@ class RankMonitor(Monitor):
         ahead = max((batch_idx % size + window) // size, is_last) * self._steps_per_batch
         if is_last and self.unit == "epoch" and self.schedule.is_due(self._count(trainer) + 1):
             return True
-        for each in trainer.callbacks:  # the final measurement may come early
-            if is_instance(each, Timer) and (left := each.time_remaining()) is not None:
-                if left * step <= 2 * ahead * each.time_elapsed():
-                    return True
-            elif (
-                is_last
-                and is_instance(each, EarlyStopping)
-                and each.wait_count + 1 >= each.patience
-            ):
+        # The final measurement may come early.
+        if is_last and any(each.wait_count + 1 >= each.patience for each in self._early_stops):
+            return True
+        for timer in self._timers:
+            left = timer.time_remaining()
+            if left is not None and left * step <= 2 * ahead * timer.time_elapsed():
                 return True
         return self.is_due(trainer, ahead) or step + ahead >= self._run_length
 
