@@ -163,7 +163,10 @@ OTHERS: dict[str, Callable[[], Task]] = {
         lambda m, x, y: functional.binary_cross_entropy_with_logits(m.net(x)[:, 0], y % 2.0),
     ),
     "Regression": lambda: Task(
-        mlp(64, 64, 16, 16, 1), lambda m, x, y: functional.mse_loss(m.net(x)[:, 0], y + 100.0)
+        mlp(64, 64, 16, 16, 1),
+        lambda m, x, y: functional.mse_loss(m.net(x)[:, 0], y + 100.0),
+        lr=0.01,
+        steps=2000,
     ),
     "Autoencoder": lambda: Task(
         mlp(64, 32, 8, 32, 64), lambda m, x, _: functional.mse_loss(m.net(x), x)

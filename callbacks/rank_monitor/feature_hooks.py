@@ -8,11 +8,10 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.conv import _ConvNd
 from torch.nn.utils.rnn import PackedSequence
 from torch.utils.hooks import RemovableHandle
 
@@ -24,6 +23,14 @@ from lightning_sgd.functional.spectra.features import choose_rows
 DATA, UNKNOWN, LEARNED = range(3)
 """Whether an input depends on trainable weights. Without gradient mode, as in a reentrant checkpoint, it is unknown."""
 DTYPES = torch.float16, torch.bfloat16, torch.float32, torch.float64
+
+
+class Layer(NamedTuple):
+    """A module whose first argument has ``width`` units in dimension ``dim``; other arguments are not read."""
+
+    module: nn.Module
+    dim: int
+    width: int
 
 
 @dataclass(slots=True)
@@ -41,7 +48,7 @@ class FeatureHooks:
 
     def __init__(
         self,
-        layers: Mapping[str, nn.Module],
+        layers: Mapping[str, Layer],
         limits: Mapping[str, int],
         batch: Any,
         attempt: Callable[..., Any],
@@ -60,7 +67,7 @@ class FeatureHooks:
     def run(self, root: nn.Module, step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call a training step with the hooks."""
         blocks = (each for each in root.modules() if isinstance(each, nn.TransformerEncoderLayer))
-        hooks = [(layer, self._hook(name)) for name, layer in self._layers.items()]
+        hooks = [(each.module, self._hook(name)) for name, each in self._layers.items()]
         hooks += [(block, self._hook(None)) for block in blocks]
 
         def register(*_: object) -> None:
@@ -98,7 +105,7 @@ class FeatureHooks:
         # Hooks make the compiler trace layers of torch that it would skip, and turn off a block's inference kernel.
         left = {module} if is_compiled else set()
         if name is not None:
-            self._observe(name, module, *inputs)
+            self._observe(name, *inputs)
         elif not module.training:
             weights = module.self_attn.parameters(recurse=False)
             is_trained = torch.is_grad_enabled() and any(each.requires_grad for each in weights)
@@ -107,20 +114,26 @@ class FeatureHooks:
             if hooked in left:
                 handle.remove()
 
-    def _observe(self, name: str, layer: nn.Module, args: Any, kwargs: Any = None) -> None:
+    def _observe(self, name: str, args: Any, kwargs: Any = None) -> None:
+        layer = self._layers[name]
         begin, named = time.perf_counter(), kwargs or {}
         x = next(iter((*args, *named.values())), None)
         x = x.data if isinstance(x, PackedSequence) else x
         is_recomputed = torch._C._current_graph_task_id() != -1
         # Modes must not see our operators: selective checkpointing counts them, for one.
         with torch._C.DisableTorchFunction(), torch.utils._python_dispatch._disable_current_modes():
-            if isinstance(x, Tensor) and _is_plain(x) and not (is_recomputed or is_transformed()):
+            if (
+                isinstance(x, Tensor)
+                and _fits(x, layer)
+                and not (is_recomputed or is_transformed())
+            ):
                 if isinstance(pads := named.get("key_padding_mask"), Tensor):
-                    self._mask = (pads if getattr(layer, "batch_first", True) else pads.t()) == 0
+                    is_first = getattr(layer.module, "batch_first", True)
+                    self._mask = (pads if is_first else pads.t()) == 0
                 found = self._inputs[name]
                 origin = DATA if torch.is_grad_enabled() else UNKNOWN
                 found.origin = max(found.origin, LEARNED if x.requires_grad else origin)
-                rows = torch.atleast_2d(x.detach().movedim(_unit_dim(layer), -1))
+                rows = torch.atleast_2d(x.detach().movedim(layer.dim, -1))
                 self._add(found, rows, self._limits[name])
         self.seconds += time.perf_counter() - begin
 
@@ -161,13 +174,8 @@ def _may_be_guarded(module: nn.Module) -> bool:
     return bool(has_guard and torch._dynamo.convert_frame.FRAME_COUNTER)
 
 
-def _is_plain(x: Tensor) -> bool:
-    is_dense = x.layout == torch.strided and not x.is_nested and not x.is_meta
+def _fits(x: Tensor, layer: Layer) -> bool:
+    is_dense = x.layout == torch.strided and not x.is_nested and not x.is_meta and x.numel() > 0
     is_local = type(x).__torch_dispatch__ is Tensor.__torch_dispatch__
-    return is_dense and is_local and x.dtype in DTYPES and x.ndim > 0 and x.numel() > 0
-
-
-def _unit_dim(layer: nn.Module) -> int:
-    """Return the dimension of the channels for a convolution or its adapter, and otherwise the last one."""
-    parts = layer, *layer.children()
-    return -1 - next((len(each.kernel_size) for each in parts if isinstance(each, _ConvNd)), 0)
+    is_plain = is_dense and is_local and x.dtype in DTYPES and x.ndim >= -layer.dim
+    return is_plain and x.shape[layer.dim] == layer.width

@@ -14,13 +14,14 @@ import torch
 from lightning.pytorch import Trainer
 from torch import Tensor, nn
 from torch.nn.functional import pad
+from torch.nn.modules.conv import _ConvNd
 
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._tensors.distributed import reduce_sum
 from lightning_sgd.callbacks.rank_monitor.collapse import MIN_ROWS, Features, Summary
-from lightning_sgd.callbacks.rank_monitor.feature_hooks import FeatureHooks
+from lightning_sgd.callbacks.rank_monitor.feature_hooks import FeatureHooks, Layer
 from lightning_sgd.callbacks.rank_monitor.heat_map import Panel
-from lightning_sgd.functional.layers import is_linear_or_convolution
+from lightning_sgd.functional.layers import is_linear
 from lightning_sgd.functional.precision import widest_dtype
 from lightning_sgd.functional.spectra.weight_matrices import LoRAUpdate, WeightMatrix
 
@@ -44,14 +45,13 @@ class FeatureTracker:
 
     def track(self, matrices: Sequence[WeightMatrix]) -> None:
         """Find the layers of these matrices, and name each after its first one."""
-        firsts: dict[nn.Module, WeightMatrix] = {}
-        for each in matrices:
-            path = each.factors.layer if isinstance(each, LoRAUpdate) else ""
-            firsts.setdefault(each.module.get_submodule(path) if path else each.module, each)
-        self._names = [each.name for each in matrices]
-        self._layers = {each.name: layer for layer, each in firsts.items() if _takes_input(each)}
-        self._all_layers = [each.name for each in firsts.values()]
-        width = sum(getattr(layer, "in_channels", each.shape[1]) for layer, each in firsts.items())
+        firsts: dict[nn.Module, tuple[str, Layer]] = {}
+        for matrix in matrices:
+            layer = _layer_of(matrix)
+            firsts.setdefault(layer.module, (matrix.name, layer))
+        self._names, self._firsts = [each.name for each in matrices], dict(firsts.values())
+        self._layers = {name: each for name, each in self._firsts.items() if each.width}
+        width = sum(each.width for each in self._layers.values())
         self._max_rows = min(max(MAX_ELEMENTS // max(width, 1), MIN_ROWS), MAX_ROWS)
         self.num_bytes = 4 * width * self._max_rows
 
@@ -86,7 +86,7 @@ class FeatureTracker:
             self.window = math.ceil(MIN_ROWS / fewest) + 1
         self.num_batches += 1
         self.seconds += hooks.seconds + time.perf_counter() - begin
-        return [name for name in self._all_layers if name not in inputs]
+        return [name for name in self._firsts if name not in inputs]
 
     def remove_hooks(self) -> None:
         """Observe no further step."""
@@ -147,7 +147,14 @@ class FeatureTracker:
         self._summaries |= {name: replace(each, max_rank=math.nan) for name, each in short.items()}
 
 
-def _takes_input(matrix: WeightMatrix) -> bool:
-    """Return whether the first argument of the layer is known to be what the matrix multiplies."""
-    is_stacked = isinstance(matrix.module, (nn.MultiheadAttention, nn.RNNBase, nn.RNNCellBase))
-    return is_stacked or is_linear_or_convolution(matrix.module) or isinstance(matrix, LoRAUpdate)
+def _layer_of(matrix: WeightMatrix) -> Layer:
+    """Return the layer of a matrix, with a width of 0 unless its first argument is known to meet the matrix."""
+    path = matrix.factors.layer if isinstance(matrix, LoRAUpdate) else ""
+    module = matrix.module.get_submodule(path) if path else matrix.module
+    for part in (module, *module.children()) if path else (module,):
+        if isinstance(part, _ConvNd):
+            return Layer(module, -1 - len(part.kernel_size), part.in_channels)
+    if isinstance(module, (nn.RNNBase, nn.RNNCellBase)):
+        return Layer(module, -1, module.input_size)
+    is_known = path or is_linear(module) or isinstance(module, nn.MultiheadAttention)
+    return Layer(module, -1, matrix.shape[1] if is_known else 0)

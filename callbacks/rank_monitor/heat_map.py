@@ -62,7 +62,7 @@ def draw_heat_map(
     figure = Figure(figsize=(width, height), layout="constrained")
     panels = Panel("Weights" * bool(others), "fraction of max. rank", times, shares), *others
     widths = [2] + [1] * len(others)
-    (all_axes,) = figure.subplots(1, len(panels), sharey=True, squeeze=False, width_ratios=widths)
+    (all_axes,) = figure.subplots(1, len(panels), squeeze=False, width_ratios=widths)
     rows = [index - 0.5 for index in range(len(names) + 1)]
     for axes, (name, unit, steps, values, (dark, bright)) in zip(all_axes, panels, strict=True):
         # Each step shows the nearest measurement, so that the axis ends at the last one.
@@ -76,7 +76,7 @@ def draw_heat_map(
         axes.xaxis.set_major_locator(
             MaxNLocator("auto", integer=True, steps=[1, 2, 5], min_n_ticks=1)
         )
-        axes.set_xlabel("optimizer step")
+        axes.set(xlabel="optimizer step", yticks=[], ylim=(rows[-1], rows[0]))
         axes.set_title(name, fontsize="medium")
         figure.colorbar(image, ax=axes, label=unit, aspect=6 * height)
     axes = all_axes[0]
@@ -87,7 +87,6 @@ def draw_heat_map(
         axes.secondary_yaxis("right").set_ticks(ticks, notes[::stride])
     if stride > 1:
         axes.set_ylabel(f"{len(names):,} matrices, {len(ticks)} of them named")
-    axes.invert_yaxis()
     heading = title if pattern == "*" else f"{title}\n{elide(pattern, 80)}"
     figure.suptitle(_literal(heading), x=0.01, ha="left", fontsize="medium")
     return figure

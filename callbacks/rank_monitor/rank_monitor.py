@@ -473,6 +473,7 @@ class RankMonitor(Monitor):
     def _look_if_affordable(self, *args: Any, **kwargs: Any) -> None:
         super()._look_if_affordable(*args, **kwargs)
         self._features.num_batches = 0
+        self._features.remove_hooks()  # of a last batch that the module has skipped
 
     def _charge(self, trainer: Trainer, kind: LookKind, count: int, seconds: float) -> None:
         observing, self._features.seconds = self._features.seconds, 0.0

@@ -99,9 +99,15 @@ CATALOGUE: tuple[Method, ...] = (
         core="spectra.spectral_stats",
         topic="insight",
         title="Rank collapse",
-        summary="Tracks the rank of weight matrices and LoRA adapters during training.",
-        use_when="You want to know which layers lose rank or die, or how much of its rank a LoRA adapter uses.",
-        keywords=("LoRA adapter", "PEFT fine-tuning", "stable rank", "singular values"),
+        summary="Tracks the rank of weights, features and LoRA adapters, and warns of a collapse.",
+        use_when="You want to know which layers collapse or die, or how much of its rank a LoRA adapter uses.",
+        keywords=(
+            "LoRA adapter",
+            "PEFT fine-tuning",
+            "stable rank",
+            "singular values",
+            "dead units",
+        ),
         paper=Paper(
             title="SGD and Weight Decay Secretly Minimize the Rank of Your Neural Network",
             authors="Tomer Galanti, Zachary S. Siegel, Aparna Gupte, Tomaso Poggio",

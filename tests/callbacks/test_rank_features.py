@@ -156,6 +156,7 @@ def cnn():
 
 
 ORACLES = {
+    "recurrent": (partial(Model, partial(nn.GRUCell, 8, 12)), loader, "net", {}),
     "samples": (partial(Model, mlp), loader, "net.2", {}),
     "wide": (partial(Model, partial(mlp, 100)), loader, "net.2", {}),
     "tokens": (partial(Model, block), partial(loader, 5, 8), "net.linear2", {}),
@@ -199,8 +200,9 @@ def test_values_are_those_of_the_step_and_training_is_unchanged(tmp_path, name):
     assert list(values) == list(range(1, 13))
     for step, found in values.items():
         rows = np.concatenate(inputs[layer][step][: None if name == "shared" else 1])
-        assert measured(found, f"{layer}.weight") == pytest.approx(by_numpy(rows), rel=1e-4)
-        assert found[f"dead_fraction/{layer}.weight"] == pytest.approx((rows == 0).all(0).mean())
+        matrix = f"{layer}.weight" + "_ih.reset" * (name == "recurrent")
+        assert measured(found, matrix) == pytest.approx(by_numpy(rows), rel=1e-4)
+        assert found[f"dead_fraction/{matrix}"] == pytest.approx((rows == 0).all(0).mean())
         for key in ("feature_rank", "feature_variation", "dead_fraction"):
             layers = [value for other, value in found.items() if other.startswith(f"{key}/")]
             assert found[key] == pytest.approx(np.mean(layers))
@@ -388,6 +390,26 @@ def test_a_layer_without_a_readable_input_is_named_once(tmp_path, caplog, run, n
         fit(tmp_path, Model(mlp, run), loader(), monitor := watch())
     assert unseen(caplog) == [names]
     assert monitor.history.times[-1] == 12
+
+
+class ChannelsLast(nn.Conv1d):
+    def forward(self, x):
+        return super().forward(x.mT).mT
+
+
+def test_an_input_of_another_layout_is_not_misread(tmp_path, caplog):
+    with caplog.at_level(logging.INFO):
+        assert not fit(tmp_path, Model(partial(ChannelsLast, 8, 8, 3)), loader(5, 8))
+    assert unseen(caplog) == ["net.weight"]
+
+
+def test_a_skipped_last_batch_leaves_no_patch(tmp_path):
+    class Skipping(Model):
+        def on_train_batch_start(self, batch, batch_idx):
+            return -1 if batch_idx == 5 else None
+
+    fit(tmp_path, model := Skipping(mlp), loader())
+    assert "training_step" not in vars(model.trainer.strategy)
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")  # TorchScript
