@@ -8,6 +8,7 @@ import logging
 import re
 from collections import defaultdict
 from functools import partial
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -142,7 +143,10 @@ def recurrent(cell, x):
 
 
 def checkpointed(net, x, **settings):
-    return checkpoint.checkpoint(net[2:], net[:2](x), **settings)
+    def rest(hidden):  # with an operator that the monitor uses too
+        return (y := net[2:](hidden)) * y.amax(0)
+
+    return checkpoint.checkpoint(rest, net[:2](x), **settings) if settings else rest(net[:2](x))
 
 
 def saves_everything():
@@ -193,7 +197,7 @@ def test_values_are_those_of_the_step_and_training_is_unchanged(tmp_path, name):
     values = fit(tmp_path, model := build(), data(), watch(every_n_steps=1), **settings)
     twin = build()
     if name == "selective":  # it would save the operators of our own hook
-        twin.run = lambda net, x: net(x)
+        twin.run = checkpointed
     inputs = record(twin, (lambda x: x.movedim(1, -1)) if name == "pixels" else lambda x: x)
     trainer(tmp_path, **settings).fit(twin, data())
     assert same_weights(model, twin)
@@ -219,6 +223,18 @@ def test_small_batches_count_dead_units_together_and_a_short_one_gives_no_rank(t
         assert measured(found, "net.4.weight") == pytest.approx(by_numpy(window[0]), rel=1e-4)
         dead = (np.concatenate(window) == 0).all(0).mean()
         assert found["dead_fraction/net.4.weight"] == pytest.approx(dead)
+
+
+def test_a_recomputation_within_the_step_adds_no_rows(tmp_path):
+    class Manual(Model):
+        def training_step(self, batch):
+            self.manual_backward(super().training_step(batch))
+            self.optimizers().step()
+
+    model = Manual(mlp, partial(checkpointed, use_reentrant=False))
+    model.automatic_optimization = False
+    values = fit(tmp_path, model, loader(size=16), watch(every_n_steps=1), max_steps=2)
+    assert ["dead_fraction/net.4.weight" in each for each in values.values()] == [False, True]
 
 
 def test_the_sample_is_bounded(tmp_path, monkeypatch):
@@ -345,9 +361,12 @@ def distills(net, x):
     return net.train()(x) * targets
 
 
-def test_the_fused_kernel_of_a_teacher_stays_in_use(tmp_path):
+def test_the_fused_kernel_of_a_teacher_stays_in_use(tmp_path, monkeypatch):
+    kernel = mock.Mock(wraps=torch._transformer_encoder_layer_fwd)
+    monkeypatch.setattr(torch, "_transformer_encoder_layer_fwd", kernel)
     model, twin = (Model(block, distills) for _ in range(2))
     fit(tmp_path, model, loader(5, 8), watch(every_n_steps=1))
+    assert kernel.call_count == 12
     trainer(tmp_path).fit(twin, loader(5, 8))
     assert same_weights(model, twin)
 
@@ -499,6 +518,10 @@ ORDINARY = {
         loader(),
     ),
     "zeros as a query": lambda: (beside(lambda net, x: net["side"](0 * x)), loader()),
+    "zeros without gradients": lambda: (
+        beside(torch.no_grad()(lambda net, x: net["side"](0 * x))),
+        loader(),
+    ),
     "a layer that starts at zero": lambda: (
         beside(lambda net, x: net["side"](net["zero"](x))),
         loader(),
