@@ -61,7 +61,7 @@ class FeatureHooks:
         self._hook = partial(_Hook, torch._dynamo.decorators.skip(_enter), compiler, call)
         self._inputs: dict[str, Inputs] = defaultdict(Inputs)
         self._compilations = torch._dynamo.callback.callback_handler
-        self._devices: set[torch.device] = set()
+        self._input_devices: set[torch.device] = set()
         self._handles: dict[RemovableHandle, nn.Module] = {}
 
     def run(self, root: nn.Module, step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -94,7 +94,7 @@ class FeatureHooks:
 
     def wait(self) -> dict[str, Inputs]:
         """Return the inputs once they are on the host, in the order of the first calls."""
-        for device in self._devices:
+        for device in self._input_devices:
             if device.type == "cuda":
                 torch.cuda.synchronize(device)
         return self._inputs
@@ -140,7 +140,7 @@ class FeatureHooks:
     def _add(self, found: Inputs, x: Tensor, limit: int) -> None:
         leading, dims = x.shape[:-1], tuple(range(x.ndim - 1))
         download = partial(Tensor.to, device="cpu", non_blocking=x.device.type == "cuda")
-        self._devices.add(x.device)
+        self._input_devices.add(x.device)
         found.num_rows += leading.numel()
         found.extremes.append(download(torch.stack([x.amin(dims), x.amax(dims)])))
         # Of many calls, as in a recurrent loop, only those whose number is a power of two.

@@ -100,6 +100,8 @@ def test_every_step_keeps_to_the_limit(name, case, tmp_path):
     counts = list(map(len, large))
     if name == "OverlapLocalSGDStrategy":  # its first round waits for the samples, but for no mean
         assert counts.pop(0) == 1, large
+    if name == "RankMonitor":  # its final measurement reads the features of the last three batches
+        assert [counts.pop(), counts.pop()] == [1, 1], large
     *ordinary, most = sorted(counts)
     limit, rare_limit = LIMITS.get(name, (0, 0))
     assert max(ordinary) <= limit, large
