@@ -498,12 +498,11 @@ def with_layer_scale():
 
 
 def mostly_empty(net, x):
+    """Some batches have one real row among 19,000, which a sample misses; the others have little padding."""
     x = functional.pad(x[:, None], (0, 0, 300, 300))
-    return net(
-        x * (torch.arange(len(x)) == 5)[:, None, None]
-        if net.training and x[0, 300, 0] > 0
-        else x[:, 299:302]
-    )
+    if x[0, 300, 0] > 0:
+        return net(x * (torch.arange(len(x)) == 5)[:, None, None])
+    return net(x[:, 299:302])
 
 
 ORDINARY = {
