@@ -1,4 +1,4 @@
-"""Time the strategies that act in nearly every step beside DDP, on two CPU ranks over loopback. Requires glibc.
+"""Time the strategies beside DDP, on two CPU ranks over loopback. Requires glibc.
 
 python benchmarks/strategy_steps.py --output docs/results/strategy_steps.md
 """
@@ -32,7 +32,7 @@ from checkpoint_memory import (  # type: ignore[import-not-found]  # beside this
 )
 from lightning.fabric.plugins.environments.lightning import find_free_network_port
 from lightning.pytorch import LightningModule, Trainer
-from lightning.pytorch.strategies import DDPStrategy
+from lightning.pytorch.strategies import DDPStrategy, StrategyRegistry
 from torch import Tensor, nn
 
 import lightning_sgd as sgd
@@ -40,8 +40,12 @@ from lightning_sgd._system.processes import START_METHOD
 from lightning_sgd._system.terminal import speak_to_any_terminal
 
 NARROW, NUM_TOKENS, WARMUP, CYCLE = 8, 32, 2, 6
+LOCAL_CYCLE = 8
+"""A cycle must hold whole periods, and those of Local SGD do not divide Gossip-PGA's."""
 STRATEGIES: dict[str, Callable[[], Any]] = {
     "DDP": DDPStrategy,
+    "Local SGD, period 8": partial(sgd.LocalSGDStrategy, period=8),
+    "Local SGD, period 4, int2, compensated": partial(StrategyRegistry.get, "local_sgd_int2"),
     "Gossip-PGA": sgd.GossipPGAStrategy,
     "Overlap, anchor, period 2": sgd.OverlapLocalSGDStrategy,
     "Byzantine": sgd.ByzantineStrategy,
@@ -62,8 +66,9 @@ class Costs(NamedTuple):
 class Transformer(LightningModule):
     """Has 293 tensors, and reads the clocks once per cycle of steps."""
 
-    def __init__(self, width: int) -> None:
+    def __init__(self, width: int, cycle: int = CYCLE) -> None:
         super().__init__()
+        self.cycle = cycle
         self.words, self.positions = (
             nn.Embedding(18 * width, width),
             nn.Embedding(NUM_TOKENS, width),
@@ -77,7 +82,7 @@ class Transformer(LightningModule):
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
         """Read the clocks and the peak."""
-        if batch_idx % CYCLE == WARMUP:
+        if batch_idx % self.cycle == WARMUP:
             self.marks.append((time.perf_counter(), time.thread_time()))
             self.peak = resident("VmHWM") - resident("RssFile")
 
@@ -102,7 +107,8 @@ def run_rank(rank: int, name: str | None, width: int, num_cycles: int, results: 
     reset_peak()
     base = resident("RssAnon")
     torch.manual_seed(rank)
-    model, num_steps = Transformer(width), WARMUP + num_cycles * CYCLE + 1
+    cycle = LOCAL_CYCLE if name and name.startswith("Local SGD") else CYCLE
+    model, num_steps = Transformer(width, cycle), WARMUP + num_cycles * cycle + 1
     Trainer(
         accelerator="cpu",
         devices=2 if name else 1,
@@ -112,7 +118,7 @@ def run_rank(rank: int, name: str | None, width: int, num_cycles: int, results: 
     ).fit(model, range(num_steps))
     if rank == 0:
         times = torch.tensor(model.marks, dtype=torch.float64).diff(dim=0).quantile(0.5, dim=0)
-        elapsed, thread = (1e3 * times / CYCLE).tolist()
+        elapsed, thread = (1e3 * times / cycle).tolist()
         results.put(
             Costs(elapsed, thread, (model.peak - base) / sum(x.nbytes for x in model.listed))
         )
@@ -137,13 +143,13 @@ def measure(name: str | None, width: int, num_cycles: int) -> Costs:
     return costs
 
 
-def host_times(repeats: int) -> dict[str, float]:
+def host_times(names: list[str], repeats: int) -> dict[str, float]:
     """Return the milliseconds that each strategy adds to the main thread; they take turns, since machines drift."""
     turns = [
-        {name: measure(name, NARROW, 5).thread for name in (None, *STRATEGIES)}
+        {name: measure(name, NARROW, 5).thread for name in (None, *names)}
         for _ in range(repeats)
     ]
-    return {name: median(turn[name] - turn[None] for turn in turns) for name in STRATEGIES}
+    return {name: median(turn[name] - turn[None] for turn in turns) for name in names}
 
 
 def main() -> None:
@@ -152,12 +158,14 @@ def main() -> None:
     parser.add_argument("--width", type=int, default=304)
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--output", type=Path, help="Markdown file for the results")
+    parser.add_argument("--only", default="", help="beginning of the rows to time beside DDP")
     args = parser.parse_args()
+    names = [name for name in STRATEGIES if name.startswith(("DDP", args.only))]
     logging.disable(logging.WARNING)
     warnings.simplefilter("ignore")
     gc.freeze()  # or every rank's collections would copy the pages of the imported modules
-    host = host_times(args.repeats)
-    steps = {name: measure(name, args.width, 1).elapsed for name in STRATEGIES}
+    host = host_times(names, args.repeats)
+    steps = {name: measure(name, args.width, 1).elapsed for name in names}
     # Freed tensors then return to the system, and cannot hide later allocations. That costs time, so it comes last.
     ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 2**16)
     rows = [
@@ -166,7 +174,7 @@ def main() -> None:
         *(
             f"| {name} | {steps[name]:.0f} | {steps[name] / steps['DDP']:.2f}× | "
             f"{measure(name, args.width, 1).peak:.2f} | {host[name]:.1f} | {host[name] / host['DDP']:.1f}× |"
-            for name in STRATEGIES
+            for name in names
         ),
     ]
     num_weights = sum(x.numel() for x in Transformer(args.width).listed)
@@ -174,7 +182,8 @@ def main() -> None:
         f"Rank 0 of 2 gloo ranks over loopback, one thread each, without logging, on {os.cpu_count()} cores with torch "
         f"{torch.__version__}. *Step* and *peak memory* are those of a transformer with {num_weights / 1e6:.0f}M "
         f"weights in 293 tensors, fused AdamW and {NUM_TOKENS} random tokens per batch, from one run of {CYCLE} steps "
-        "each. *Host time* is the CPU time that the main thread spends beyond a step of a single device, with the same "
+        f"each, or {LOCAL_CYCLE} for Local SGD. *Host time* is the CPU time that the main thread spends beyond a step "
+        "of a single device, with the same "
         f"tensors at width {NARROW} and random gradients: the median of {args.repeats} runs, taken in turns."
     )
     command = " ".join(["python benchmarks/strategy_steps.py", *sys.argv[1:]])

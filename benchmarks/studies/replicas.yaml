@@ -1,4 +1,4 @@
-# The period against the number of replicas, at the global batch size and learning rate of `text_strategies`.
+# The settings that `lightning-sgd plan` needs besides those of `text_strategies`, at its global batch size and learning rate.
 config: ../../lightning_sgd/study/workloads/text.yaml
 validation_metric: val/loss
 test_metric: test/loss
@@ -13,37 +13,16 @@ methods:
   # Four ranks suffice: DDP's gradient does not depend on how the batch is split.
   DDP:
     overrides: {trainer.strategy: ddp_fork}
-  4 replicas, period 4:
+  4 replicas, period 8:
     control: DDP
     overrides:
       trainer.strategy:
         class_path: LocalSGDStrategy
-        init_args: {period: 4, compression: int2, lr_compensation: true, start_method: fork}
-  4 replicas, period 8:
-    control: DDP
-    like: 4 replicas, period 4
-    overrides: {trainer.strategy.period: 8}
-  4 replicas, period 16:
-    control: DDP
-    like: 4 replicas, period 4
-    overrides: {trainer.strategy.period: 16}
-  16 replicas, period 2:
-    control: DDP
-    like: 4 replicas, period 4
-    overrides: {trainer.strategy.period: 2, trainer.devices: 16, data.batch_size: 4}
-  16 replicas, period 4:
-    control: DDP
-    like: 16 replicas, period 2
-    overrides: {trainer.strategy.period: 4}
-  # The other settings that `lightning-sgd plan` chooses from.
-  4 replicas, period 4, int1:
-    control: DDP
-    like: 4 replicas, period 4
-    overrides: {trainer.strategy.compression: int1}
-  4 replicas, period 8, int1:
+        init_args: {period: 8, compression: int2, lr_compensation: true, start_method: fork}
+  16 replicas, period 2, int1:
     control: DDP
     like: 4 replicas, period 8
-    overrides: {trainer.strategy.compression: int1}
+    overrides: {trainer.strategy.period: 2, trainer.strategy.compression: int1, trainer.devices: 16, data.batch_size: 4}
   4 replicas, period 4, overlap:
     control: DDP
     overrides:
@@ -51,19 +30,7 @@ methods:
         class_path: OverlapLocalSGDStrategy
         init_args:
           {period: 4, fragments: 4, outer_optimizer: delayed_average, compression: int2, lr_compensation: true, start_method: fork}
-  4 replicas, period 8, overlap:
-    control: DDP
-    like: 4 replicas, period 4, overlap
-    overrides: {trainer.strategy.period: 8}
-  4 replicas, period 4, overlap, int1:
-    control: DDP
-    like: 4 replicas, period 4, overlap
-    overrides: {trainer.strategy.compression: int1}
   4 replicas, period 8, overlap, int1:
     control: DDP
-    like: 4 replicas, period 8, overlap
-    overrides: {trainer.strategy.compression: int1}
-  16 replicas, period 2, overlap:
-    control: DDP
     like: 4 replicas, period 4, overlap
-    overrides: {trainer.strategy.period: 2, trainer.strategy.fragments: 2, trainer.devices: 16, data.batch_size: 4}
+    overrides: {trainer.strategy.period: 8, trainer.strategy.compression: int1}
