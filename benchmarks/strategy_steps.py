@@ -146,8 +146,7 @@ def measure(name: str | None, width: int, num_cycles: int) -> Costs:
 def host_times(names: list[str], repeats: int) -> dict[str, float]:
     """Return the milliseconds that each strategy adds to the main thread; they take turns, since machines drift."""
     turns = [
-        {name: measure(name, NARROW, 5).thread for name in (None, *names)}
-        for _ in range(repeats)
+        {name: measure(name, NARROW, 5).thread for name in (None, *names)} for _ in range(repeats)
     ]
     return {name: median(turn[name] - turn[None] for turn in turns) for name in names}
 

@@ -20,6 +20,7 @@ from support.rank_processes import reserved_port
 from support.warm_python import finish, start
 
 import lightning_sgd
+from lightning_sgd._planning.round_costs import loss_range
 from lightning_sgd.catalogue import CATALOGUE
 from lightning_sgd.cli import main
 
@@ -195,4 +196,6 @@ def test_the_guide_is_found_and_shows_what_the_lab_printed(capsys):
     assert "My network is slow" in capsys.readouterr().out
     lab = json.loads((ROOT / "docs/results/netlab_advice.json").read_text())["300 Mbit/s"]
     printed = [run["printed"][0] + "\n" for run in (lab["measured"], lab["others"][0])]
+    # The loss is quoted from the studies, and is no measurement of the lab.
+    printed[0] = re.sub(r"\(.*\)", f"(loss {loss_range('int2')} in our studies)", printed[0])
     assert blocks("docs/slow_network.md", "text") == printed

@@ -19,6 +19,10 @@ methods:
       trainer.strategy:
         class_path: LocalSGDStrategy
         init_args: {period: 8, compression: int2, lr_compensation: true, start_method: fork}
+  4 replicas, period 8, int1:
+    control: DDP
+    like: 4 replicas, period 8
+    overrides: {trainer.strategy.compression: int1}
   16 replicas, period 2, int1:
     control: DDP
     like: 4 replicas, period 8

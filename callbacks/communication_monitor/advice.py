@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
 from lightning_sgd._planning.plans import Plan, Training, choose_plan, measured_inputs
-from lightning_sgd._planning.round_costs import MAX_REPLICAS
+from lightning_sgd._planning.round_costs import MAX_REPLICAS, loss_range
 from lightning_sgd._run._message import action, detail, verbatim
 from lightning_sgd._run.log import record_measurements
 from lightning_sgd._tensors._rendezvous import collective
@@ -100,9 +100,11 @@ def _after_ddp(plan: Plan, times: StepTimes) -> str:
     if not run.can_average and times.waiting > WORTH_IT * times.seconds:
         return action(" Keep DDP: replicas of several ranks do not support sparse gradients.")
     if not plan.is_exact:
-        is_studied = plan.training.num_nodes <= MAX_REPLICAS
-        loss = f"{plan.loss_gap:.1%} more loss in our study"
-        loss = loss if is_studied else "loss unknown at this scale"
+        loss = f"loss {loss_range(plan.compression)} in our studies"
+        if run.num_nodes > MAX_REPLICAS:
+            loss = "loss unknown at this scale"
+        elif plan.overlaps or max(run.num_nodes, plan.choice.period) > 4:
+            loss += " of 4 replicas at period 4" + " without overlap" * plan.overlaps
         first = "remove `sync_batchnorm` and " * run.sync_batchnorm
         expected = f" For about {milliseconds(plan.step)} ({loss}), {first}try:"
         return action(expected) + verbatim(plan.strategy_yaml())

@@ -25,8 +25,6 @@ STRATEGIES = {
 }
 TEXT_STRATEGIES = {
     "Local SGD, int2, compensated": "[`local_sgd_int2`](methods/local_sgd.md#language-models), untuned",
-    "Local SGD": "[Local SGD, period 4, int4](evidence.md#strategies-on-text)",
-    "Overlap-Local-SGD": "[Overlap-Local-SGD, delayed average, int4](methods/overlap_local_sgd.md)",
     "DDP with PowerSGD": "[torch's PowerSGD hook, rank 4](evidence.md#strategies-on-text)",
 }
 
@@ -50,8 +48,9 @@ class Results:
         control = next((run["control"] for run in runs if run["method"] == method), None)
         return "–" if control is None else _signed(self(study, gain(method, control)))
 
-    def on_text(self, method: str, study: str = "text_strategies") -> tuple[str, str]:
-        """Format a strategy's bytes and test loss on a language model, relative to DDP."""
+    def on_text(self, method: str) -> tuple[str, str]:
+        """Format a strategy's bytes and test loss on the small transformer, relative to DDP."""
+        study = "text_strategies"
         fewer = of_study("DDP", "bytes_per_step") / of_study(method, "bytes_per_step")
         excess = self(study, gain(method, "DDP") / of_study("DDP"))
         return f"{self(study, fewer):.0f}× fewer bytes", f"{excess:.1%} higher loss"

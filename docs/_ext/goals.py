@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Iterator
+from statistics import fmean
 from typing import TYPE_CHECKING
 
+from few_bits import percent, ratios
 from gains import Results
 
 from lightning_sgd._claims.record import gain, of_study, worst_attack
@@ -16,12 +19,14 @@ if TYPE_CHECKING:
 HEADER = ("Goal", "Add", "Gain", "Cost")
 LABELS, NETWORK, BACKDOORS, RARE_CASES, NO_SCHEDULE = HEADLINES = (
     "Find wrong labels",
-    "Train a transformer over a slow network",
+    "Train over a slow network",
     "Screen a classifier for backdoors",
     "Learn rare cases that have no label",
     "Train without a schedule",
 )
 """The goals that the README repeats."""
+FULL_FLOPS = 2.3
+"""Of a step of distilgpt2 with its frozen blocks and whole vocabulary, relative to the lab's."""
 
 
 def column(file: Path, name: str, *first_cells: str) -> list[str]:
@@ -97,29 +102,33 @@ def _network(folder: Path, results: Results) -> Iterator[list[str]]:
     def loses(method: str) -> str:
         return results.points("strategies", method).removeprefix("−")
 
-    def sooner(link: str, peer: str) -> str:
-        theirs, own = (
-            float(column(folder / "netlab_text.md", link, name)[0].split()[0])
-            for name in (peer, ours)
-        )
-        return f"{theirs / own:.1f}×"
+    def seconds(name: str) -> float:
+        link, table = "100 Mbit/s, 20 ms", folder / "netlab_text.md"
+        timings = json.loads(table.with_suffix(".json").read_text(encoding="utf-8"))[link][
+            "timings"
+        ]
+        steps = fmean(map(float, column(table, "Steps, by seed", name)[0].split(",")))
+        skipped = (FULL_FLOPS - 1) * timings["No communication"]["step_seconds"]
+        return float(column(table, link, name)[0].split()[0]) + steps * skipped
 
-    ours, slow = "Local SGD, int2, compensated", "100 Mbit/s, 20 ms"
-    bytes_saved, loss = results.on_text(ours, "distilgpt2")
+    ours, ddp, peer = map(seconds, ("Local SGD, int2", "DDP", "DDP with PowerSGD, rank 16"))
+    losses, sent = ratios(results, "int2"), ratios(results, "int2", "bytes_per_step").values()
+    worst = max(losses, key=losses.__getitem__)
     yield [
         NETWORK,
         "[`local_sgd_int2`](methods/local_sgd.md#language-models)",
         (
-            "Fine-tuning 21M weights of distilgpt2 (cached lower blocks, reduced vocabulary) on two CPU hosts "
-            "reaches DDP's loss "
-            f"[{sooner(slow, 'DDP')} sooner](network_lab.md#time-to-ddps-loss) at 100 Mbit/s and 20 ms, and "
-            f"{sooner(slow, 'DDP with PowerSGD, rank 16')} sooner than PowerSGD; "
-            f"{sooner('1 Gbit/s, 1 ms', 'DDP')} sooner than DDP at 1 Gbit/s (from step times; two seeds)"
+            f"{1 / max(sent):.0f} to {1 / min(sent):.0f}× fewer bytes. Fine-tuning distilgpt2 on two CPU hosts at "
+            f"100 Mbit/s and 20 ms reaches DDP's loss an estimated [{ddp / ours:.1f}× sooner]"
+            f"(network_lab.md#time-to-ddps-loss), and {peer / ours:.1f}× sooner than PowerSGD (timed with 0.5.0)"
         ),
-        f"[{loss}](evidence.md#strategies-on-distilgpt2) at equal steps, for {bytes_saved} (four ranks, two seeds)",
+        (
+            f"Loss [{percent(min(losses.values()))} to {percent(losses[worst])}](evidence.md#few-bits-on-seven-models) "
+            f"against DDP's on {len(losses)} models, highest for the {worst.lower()} (equal steps, four ranks, IID data)"
+        ),
     ]
     yield [
-        "The same, for an MLP",
+        "The same, uncompressed, for an MLP",
         "[`LocalSGDStrategy`](methods/local_sgd.md), at its defaults",
         f"{fewer('Local SGD')}, on four ranks",
         f"{loses('Local SGD')} points of accuracy; {loses('Local SGD, skewed')} on skewed data",

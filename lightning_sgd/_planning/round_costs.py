@@ -1,6 +1,6 @@
 """What the rounds of Local SGD cost besides time on the network: loss, and time to encode.
 
-Tests compare these tables with ``study_replicas.json`` and ``strategy_kernels.md`` in ``docs/results``.
+Tests compare these tables with the studies and ``strategy_kernels.md`` in ``docs/results``.
 """
 
 from __future__ import annotations
@@ -20,24 +20,25 @@ class Setting(NamedTuple):
 
 
 LOSS_GAPS: Mapping[Setting, float] = {
-    Setting(4, 4, "int2"): 0.013,
-    Setting(4, 8, "int2"): 0.030,
-    Setting(4, 16, "int2"): 0.058,
-    Setting(16, 2, "int2"): 0.021,
-    Setting(16, 4, "int2"): 0.057,
-    Setting(4, 4, "int1"): 0.016,
-    Setting(4, 8, "int1"): 0.043,
-    Setting(4, 4, "int2", overlaps=True): 0.005,
-    Setting(4, 8, "int2", overlaps=True): 0.042,
-    Setting(4, 4, "int1", overlaps=True): 0.014,
-    Setting(4, 8, "int1", overlaps=True): 0.047,
-    Setting(16, 2, "int2", overlaps=True): 0.033,
+    Setting(4, 4, "int2"): 0.010,
+    Setting(4, 4, "int1"): 0.015,
+    Setting(4, 8, "int2"): 0.025,
+    Setting(4, 8, "int1"): 0.033,
+    Setting(16, 2, "int1"): 0.0,
+    Setting(4, 4, "int2", overlaps=True): 0.008,
+    Setting(4, 8, "int1", overlaps=True): 0.064,
 }
-"""Relative excess over DDP's test loss at equal steps, of a small transformer with one seed."""
+"""Relative excess over DDP's test loss at equal steps, of a small transformer: the first two have three seeds."""
+LOSS_RANGES: Mapping[str | None, tuple[float, float]] = {
+    None: (-0.018, 0.064),
+    "int2": (-0.015, 0.042),
+    "int1": (-0.020, 0.061),
+}
+"""The lowest and the highest such excess over all models, for blocking rounds of 4 replicas at period 4."""
 MIN_REPLICAS, MAX_REPLICAS = 4, 16
-"""The range of that study. Fewer replicas are taken to lose as much as four."""
+"""The range of the studies. Fewer replicas are taken to lose as much as four."""
 MAX_PRODUCT = 32
-"""Of period and replicas. The loss follows this product, and is 6% above DDP's at twice as much."""
+"""Of period and replicas. The studies go no further."""
 STEPS_EXPONENT = 9.4
 """That model's steps grow with this power of the inverse loss: twice as many lower DDP's from 1.382 to 1.284."""
 
@@ -68,12 +69,18 @@ def advised_periods(num_replicas: int) -> tuple[int, int]:
 def nearest_measured(setting: Setting) -> Setting:
     """Return the key of ``LOSS_GAPS`` that is nearest: by the product, then by format, overlap and replicas.
 
-    Where overlap did better than blocking rounds, that is within the noise of a seed, and the latter stand for both.
+    Neither overlap nor ``int1`` is credited with a lower loss, which may be the luck of a seed.
 
     Example:
         >>> nearest_measured(Setting(8, 2, "int4"))
         Setting(num_replicas=4, period=4, compression='int2', overlaps=False)
     """
+    blocking = setting._replace(overlaps=False)
+    variants = setting, blocking, blocking._replace(compression="int2")
+    return max(map(_nearest, variants), key=LOSS_GAPS.__getitem__)
+
+
+def _nearest(setting: Setting) -> Setting:
     num_replicas = max(setting.num_replicas, MIN_REPLICAS)
 
     def distance(other: Setting) -> tuple[float, ...]:
@@ -84,8 +91,12 @@ def nearest_measured(setting: Setting) -> Setting:
             abs(other.num_replicas - num_replicas),
         )
 
-    nearest = min(LOSS_GAPS, key=distance)
-    return max(nearest, nearest._replace(overlaps=False), key=LOSS_GAPS.__getitem__)
+    return min(LOSS_GAPS, key=distance)
+
+
+def loss_range(compression: str | None) -> str:
+    """Describe ``LOSS_RANGES`` for a format. Those of four bits or more count as uncompressed."""
+    return "{:+.1%} to {:+.1%}".format(*LOSS_RANGES.get(compression, LOSS_RANGES[None]))
 
 
 def encoding_seconds(num_parameters: float, compression: str | None, device: str) -> float:

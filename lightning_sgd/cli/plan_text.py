@@ -10,7 +10,12 @@ from typing import NamedTuple
 from rich.filesize import decimal
 
 from lightning_sgd._planning.plans import FSDP2, USABLE_MEMORY, Plan
-from lightning_sgd._planning.round_costs import MAX_PRODUCT, MAX_REPLICAS, advised_periods
+from lightning_sgd._planning.round_costs import (
+    MAX_PRODUCT,
+    MAX_REPLICAS,
+    advised_periods,
+    loss_range,
+)
 from lightning_sgd.functional.distributed.step_time import BYTES_PER_ELEMENT, MOST_WAITING
 
 
@@ -141,8 +146,9 @@ def _loss(plan: Plan) -> str:
     replicas, period, compression, overlaps = plan.nearest
     return (
         f"Loss: {plan.loss_gap:.1%} above DDP's for the nearest measured setting ({replicas} replicas, period "
-        f"{period}, {compression}{', overlap' * overlaps}; a small transformer, one seed). Making up for that would "
-        f"take about {plan.seconds_to_loss / plan.seconds - 1:.0%} more steps, which the choice allows for."
+        f"{period}, {compression}{', overlap' * overlaps}; a small transformer). Making up for that would "
+        f"take about {plan.seconds_to_loss / plan.seconds - 1:.0%} more steps, which the choice allows for. Over all "
+        f"models of our studies, the gap was {loss_range(plan.compression)} (4 replicas, period 4, no overlap)."
     )
 
 
@@ -164,8 +170,8 @@ def list_warnings(plan: Plan) -> Iterator[str]:
     if period > advised_periods(run.num_nodes)[1]:
         yield (
             f"ranks still wait for {plan.choice.waiting / plan.step:.0%} of each step. Hiding that would take a period "
-            f"of {period}, but the loss was 6% above DDP's at period × replicas = {2 * MAX_PRODUCT}, and was not "
-            "measured beyond. Prefer a larger batch, if --noise-scale allows one."
+            f"of {period}, but the loss was not measured beyond period × replicas = {MAX_PRODUCT}. "
+            "Prefer a larger batch, if --noise-scale allows one."
         )
 
 

@@ -304,8 +304,8 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             period, (advised, longest) = self.schedule.period(sys.maxsize), advised_periods(count)
             if period and period > longest:
                 rank_zero_warn(
-                    f"A period of {period} is long for {count} replicas: in our study, the loss grew with their "
-                    f"product, and was 6% above DDP's at 64. Pass `period={advised}` to {type(self).__name__}, or "
+                    f"A period of {period} is long for {count} replicas: our studies go up to a product of 32, "
+                    f"which cost up to 6% more loss than DDP. Pass `period={advised}` to {type(self).__name__}, or "
                     "form fewer replicas, as with `ranks_per_replica='node'`."
                 )
         trainer, has_outer = self._trainer, self.make_outer is not None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import runpy
+from collections import Counter
 from functools import partial
 
 import pytest
@@ -64,7 +65,7 @@ def test_a_slow_link_by_hand(planned, root, backend, hops, device, encoding):
     wire = hops * 1e-3 + 1.5 * 64_453 / 1e7
     assert found["seconds"] == pytest.approx(1e5 * (0.1 + (wire + 0.005 + encoding) / 4))
     assert found["seconds_today"] == pytest.approx(1e5 * (0.256 if backend == "gloo" else 0.254))
-    assert (found["loss_gap"], found["warnings"]) == (0.013, [])
+    assert (found["loss_gap"], found["warnings"]) == (0.010, [])
     for page in ("README.md", "docs/methods/local_sgd.md", "docs/slow_network.md"):
         shown = re.findall(r"init_args: (\{.*?\})", (root / page).read_text(encoding="utf-8"))
         assert arguments_of(found) in map(yaml.safe_load, shown), page
@@ -73,13 +74,14 @@ def test_a_slow_link_by_hand(planned, root, backend, hops, device, encoding):
 @pytest.mark.parametrize(
     ("bandwidth", "choice", "loss_gap", "still_waits"),
     [
-        # DDP waits 18 ms, which does not make up for 13% more steps and the margin of a tenth.
+        # DDP waits 18 ms, which does not make up for 10% more steps and the margin of a tenth.
         ("1gbit", ("ddp", None, 1), 0.0, False),
-        ("80mbit", ("local_sgd", "int2", 4), 0.013, False),
+        ("80mbit", ("local_sgd", "int2", 4), 0.010, False),
         # At period 4, int2 takes 24 ms, 193 ms and 1.9 s per step on these links. Overlap hides 100 ms.
-        ("8mbit", ("overlap_local_sgd", "int2", 4), 0.013, False),
-        ("1mbit", ("overlap_local_sgd", "int1", 4), 0.016, False),
-        ("100kbit", ("overlap_local_sgd", "int1", 8), 0.047, True),
+        ("8mbit", ("overlap_local_sgd", "int2", 4), 0.010, False),
+        ("1mbit", ("overlap_local_sgd", "int1", 4), 0.015, False),
+        # Overlap would save a sixth of the step, and need a third more steps.
+        ("100kbit", ("local_sgd", "int1", 8), 0.033, True),
     ],
 )
 def test_fewer_bits_come_before_a_longer_period(planned, bandwidth, choice, loss_gap, still_waits):
@@ -110,10 +112,44 @@ def test_a_wait_that_is_shorter_than_any_round_is_not_overlapped(planned, device
     )
 
 
+def mean_gaps(root, study):
+    runs = json.loads((root / f"docs/results/study_{study}.json").read_text())["runs"]
+    total = Counter()
+    for run in runs:
+        total[run["method"]] += run["test"]
+    pairs = {(run["method"], run["control"]) for run in runs if run["control"]}
+    return {name: round(total[name] / total[control] - 1, 3) for name, control in pairs}
+
+
+@pytest.mark.parametrize(("compression", "num_models"), [(None, 5), ("int2", 7), ("int1", 7)])
+def test_the_quoted_range_is_that_of_all_models(root, compression, num_models):
+    gaps = [
+        gap
+        for study in ("text_strategies", "distilgpt2", "other_models")
+        for name, gap in mean_gaps(root, study).items()
+        if name.removesuffix(", compensated").endswith(compression or "uncompressed")
+    ]
+    assert len(gaps) == num_models
+    assert round_costs.LOSS_RANGES[compression] == (min(gaps), max(gaps))
+
+
+@pytest.mark.parametrize(
+    ("setting", "expected"),
+    [
+        ((16, 2, "int1", False), (4, 8, "int2", False)),
+        ((4, 4, "int2", True), (4, 4, "int2", False)),
+        ((16, 2, "int1", True), (4, 8, "int1", True)),
+    ],
+)
+def test_a_lucky_seed_makes_neither_one_bit_nor_overlap_free(setting, expected):
+    assert round_costs.nearest_measured(round_costs.Setting(*setting)) == expected
+
+
 def test_the_tables_of_the_planner_are_the_measured_ones(root):
     results = root / "docs/results"
     ddp, *runs = json.loads((results / "study_replicas.json").read_text())["runs"]
-    gaps = {}
+    text = mean_gaps(root, "text_strategies")
+    gaps = {(4, 4, x, False): text[f"Local SGD, {x}, compensated"] for x in ("int2", "int1")}
     for run in runs:
         name = run["method"]
         replicas, period = map(int, re.findall(r"\b\d+", name))
@@ -431,6 +467,22 @@ def test_buffers_and_sparse_gradients_by_hand():
 def test_the_advice_follows_the_buffers_and_gradients(measured, said):
     plan, ddp = plans_of(**measured)
     assert re.search(said, _after_ddp(plan, StepTimes(ddp.step, ddp.choice.waiting, 0.1, 0)))
+
+
+@pytest.mark.parametrize(
+    ("nodes", "rounds", "said"),
+    [
+        (4, ("local_sgd", 4, "int2"), "-1.5% to +4.2% in our studies"),
+        (2, ("local_sgd", 4, None), "-1.8% to +6.4% in our studies"),
+        (2, ("local_sgd", 8, "int1"), "+6.1% in our studies of 4 replicas at period 4"),
+        (8, ("local_sgd", 2, "int2"), "+4.2% in our studies of 4 replicas at period 4"),
+        (2, ("overlap_local_sgd", 4, "int2"), "at period 4 without overlap"),
+        (17, ("local_sgd", 1, "int2"), "(loss unknown at this scale"),
+    ],
+)
+def test_the_advice_says_for_what_its_range_of_losses_holds(nodes, rounds, said):
+    plan = with_rounds(plans_of(ranks=nodes, nodes=nodes)[1], *rounds)
+    assert f"{said})" in _after_ddp(plan, StepTimes(1, 0.9, 0.1, 0))
 
 
 @pytest.mark.parametrize("layer", [torch.nn.SyncBatchNorm, torch.nn.BatchNorm1d])

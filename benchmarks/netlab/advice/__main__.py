@@ -33,7 +33,7 @@ LENGTHS = 1.0, 1.125, 1.25, 1.5, 2.0
 DDP, CONTROL = "strategy: ddp", "strategy: local_sgd_int2"
 MONITOR = "callbacks: [lightning_sgd.CommunicationMonitor]"
 HEADER = (
-    *("Link", "Strategy", "ms per step", "Predicted", "Loss at equal steps"),
+    *("Link", "Strategy", "ms per step", "Predicted"),
     *("Steps to DDP's loss", "Time to DDP's loss"),
 )
 
@@ -93,9 +93,9 @@ def table(links: dict[str, Run]) -> str:
 
 
 def _cells(runs: list[Run], expected: float | None, ddp: Run) -> list[str]:
-    first, last = runs[0], runs[-1]
+    last = runs[-1]
     error = f"{expected:,.0f} ({expected / last['step_ms'] - 1:+.0%})" if expected else "–"
-    cells = [f"{last['step_ms']:,.0f}", error.replace("-", "−"), f"{first['loss']:.3f}"]
+    cells = [f"{last['step_ms']:,.0f}", error.replace("-", "−")]
     if last["loss"] > ddp["loss"]:
         return [*cells, f"More than {last['steps']}", "Not reached"]
     time = f"{last['seconds']:.1f} s ({ddp['seconds'] / last['seconds']:.2f}×)"
