@@ -182,8 +182,8 @@ def main() -> None:
         f"{torch.__version__}. *Step* and *peak memory* are those of a transformer with {num_weights / 1e6:.0f}M "
         f"weights in 293 tensors, fused AdamW and {NUM_TOKENS} random tokens per batch, from one run of {CYCLE} steps "
         f"each, or {LOCAL_CYCLE} for Local SGD. *Host time* is the CPU time that the main thread spends beyond a step "
-        "of a single device, with the same "
-        f"tensors at width {NARROW} and random gradients: the median of {args.repeats} runs, taken in turns."
+        f"of a single device, with the same tensors at width {NARROW} and random gradients: the median of "
+        f"{args.repeats} runs, taken in turns."
     )
     command = " ".join(["python benchmarks/strategy_steps.py", *sys.argv[1:]])
     page = "\n".join([f"`{command}`", "", *rows, "", fill(conditions, 120), ""])

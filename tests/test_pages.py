@@ -197,5 +197,5 @@ def test_the_guide_is_found_and_shows_what_the_lab_printed(capsys):
     lab = json.loads((ROOT / "docs/results/netlab_advice.json").read_text())["300 Mbit/s"]
     printed = [run["printed"][0] + "\n" for run in (lab["measured"], lab["others"][0])]
     # The loss is quoted from the studies, and is no measurement of the lab.
-    printed[0] = re.sub(r"\(.*\)", f"(loss {loss_range('int2')} in our studies)", printed[0])
+    printed[0] = re.sub(r"\(.*\)", f"(loss {loss_range('int2')} in our runs)", printed[0])
     assert blocks("docs/slow_network.md", "text") == printed

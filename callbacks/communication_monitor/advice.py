@@ -100,14 +100,14 @@ def _after_ddp(plan: Plan, times: StepTimes) -> str:
     if not run.can_average and times.waiting > WORTH_IT * times.seconds:
         return action(" Keep DDP: replicas of several ranks do not support sparse gradients.")
     if not plan.is_exact:
-        loss = f"loss {loss_range(plan.compression)} in our studies"
-        if run.num_nodes > MAX_REPLICAS:
-            loss = "loss unknown at this scale"
-        elif plan.overlaps or max(run.num_nodes, plan.choice.period) > 4:
-            loss += " of 4 replicas at period 4" + " without overlap" * plan.overlaps
+        # The range is that of blocking rounds on 4 replicas at period 4.
+        is_beyond = plan.overlaps or max(run.num_nodes, plan.choice.period) > 4
+        loss = f"loss {loss_range(plan.compression)} {'or higher' if is_beyond else 'in our runs'}"
+        loss = loss if run.num_nodes <= MAX_REPLICAS else "loss unknown at this scale"
         first = "remove `sync_batchnorm` and " * run.sync_batchnorm
         expected = f" For about {milliseconds(plan.step)} ({loss}), {first}try:"
-        return action(expected) + verbatim(plan.strategy_yaml())
+        source = detail(" Losses are relative to DDP's, for small models, 4 replicas and period 4.")
+        return source + action(expected) + verbatim(plan.strategy_yaml())
     if times.waiting - plan.choice.waiting > MUCH_WAITING * times.seconds:
         causes = "`sync_batchnorm`, " * run.sync_batchnorm + "uneven batches and `sync_dist=True`"
         return action(f" Keep DDP: gradients cause little of that wait. Check for {causes}.")

@@ -124,7 +124,8 @@ def _network(folder: Path, results: Results) -> Iterator[list[str]]:
         ),
         (
             f"Loss [{percent(min(losses.values()))} to {percent(losses[worst])}](evidence.md#few-bits-on-seven-models) "
-            f"against DDP's on {len(losses)} models, highest for the {worst.lower()} (equal steps, four ranks, IID data)"
+            f"against DDP's on {len(losses)} models, highest for the {worst.lower()} "
+            "(equal steps, four ranks, IID data)"
         ),
     ]
     yield [

@@ -32,7 +32,7 @@ LOSS_GAPS: Mapping[Setting, float] = {
 LOSS_RANGES: Mapping[str | None, tuple[float, float]] = {
     None: (-0.018, 0.064),
     "int2": (-0.015, 0.042),
-    "int1": (-0.020, 0.061),
+    "int1": (-0.019, 0.061),
 }
 """The lowest and the highest such excess over all models, for blocking rounds of 4 replicas at period 4."""
 MIN_REPLICAS, MAX_REPLICAS = 4, 16

@@ -305,7 +305,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             if period and period > longest:
                 rank_zero_warn(
                     f"A period of {period} is long for {count} replicas: our studies go up to a product of 32, "
-                    f"which cost up to 6% more loss than DDP. Pass `period={advised}` to {type(self).__name__}, or "
+                    f"and the loss grew with the period. Pass `period={advised}` to {type(self).__name__}, or "
                     "form fewer replicas, as with `ranks_per_replica='node'`."
                 )
         trainer, has_outer = self._trainer, self.make_outer is not None

@@ -189,7 +189,8 @@ def test_a_slow_ddp_run_ends_with_the_line_of_the_planner(run, plan):
     finding, line = run()[0].splitlines()
     # A quarter of: two hops, 64 kB at 5 MB/s, and 5 + 3 ms of encoding.
     assert finding == (
-        "CommunicationMonitor: 300 ms per step, 67% of it waiting. For about 106 ms (loss -1.5% to +4.2% in our studies), try:"
+        "CommunicationMonitor: 300 ms per step, 67% of it waiting. "
+        "For about 106 ms (loss -1.5% to +4.2% in our runs), try:"
     )
     found = plan()
     assert found["yaml"] == f"trainer:\n{line}"

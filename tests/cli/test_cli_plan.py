@@ -19,6 +19,7 @@ from support.training import Regression
 import lightning_sgd
 from lightning_sgd._planning import round_costs
 from lightning_sgd._planning.plans import Training, choose_plan, measured_inputs, with_rounds
+from lightning_sgd._run._message import terminal_lines
 from lightning_sgd.callbacks.communication_monitor.advice import _after_ddp
 from lightning_sgd.cli.plan_text import to_yaml
 from lightning_sgd.strategies._core.payload import Payload
@@ -472,17 +473,19 @@ def test_the_advice_follows_the_buffers_and_gradients(measured, said):
 @pytest.mark.parametrize(
     ("nodes", "rounds", "said"),
     [
-        (4, ("local_sgd", 4, "int2"), "-1.5% to +4.2% in our studies"),
-        (2, ("local_sgd", 4, None), "-1.8% to +6.4% in our studies"),
-        (2, ("local_sgd", 8, "int1"), "+6.1% in our studies of 4 replicas at period 4"),
-        (8, ("local_sgd", 2, "int2"), "+4.2% in our studies of 4 replicas at period 4"),
-        (2, ("overlap_local_sgd", 4, "int2"), "at period 4 without overlap"),
+        (4, ("local_sgd", 4, "int2"), "-1.5% to +4.2% in our runs"),
+        (2, ("local_sgd", 4, None), "-1.8% to +6.4% in our runs"),
+        (2, ("local_sgd", 8, "int1"), "+6.1% or higher"),
+        (8, ("local_sgd", 2, "int2"), "+4.2% or higher"),
+        (2, ("overlap_local_sgd", 4, "int2"), "+4.2% or higher"),
         (17, ("local_sgd", 1, "int2"), "(loss unknown at this scale"),
     ],
 )
 def test_the_advice_says_for_what_its_range_of_losses_holds(nodes, rounds, said):
     plan = with_rounds(plans_of(ranks=nodes, nodes=nodes)[1], *rounds)
-    assert f"{said})" in _after_ddp(plan, StepTimes(1, 0.9, 0.1, 0))
+    times = StepTimes(9.876, 9, 0.1, 0)
+    finding, _ = terminal_lines("CommunicationMonitor", f"{times}." + _after_ddp(plan, times))
+    assert finding.endswith(f"{said}), try:")
 
 
 @pytest.mark.parametrize("layer", [torch.nn.SyncBatchNorm, torch.nn.BatchNorm1d])
