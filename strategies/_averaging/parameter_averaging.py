@@ -304,7 +304,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             period, (advised, longest) = self.schedule.period(sys.maxsize), advised_periods(count)
             if period and period > longest:
                 rank_zero_warn(
-                    f"A period of {period} is long for {count} replicas: our studies go up to a product of 32, "
+                    f"A period of {period} is long for {count} replicas: our study goes up to a product of 32, "
                     f"and the loss grew with the period. Pass `period={advised}` to {type(self).__name__}, or "
                     "form fewer replicas, as with `ranks_per_replica='node'`."
                 )
