@@ -104,11 +104,9 @@ def _network(folder: Path, results: Results) -> Iterator[list[str]]:
 
     def seconds(name: str) -> float:
         link, table = "100 Mbit/s, 20 ms", folder / "netlab_text.md"
-        timings = json.loads(table.with_suffix(".json").read_text(encoding="utf-8"))[link][
-            "timings"
-        ]
+        lab = json.loads((folder / "netlab_text.json").read_text(encoding="utf-8"))
         steps = fmean(map(float, column(table, "Steps, by seed", name)[0].split(",")))
-        skipped = (FULL_FLOPS - 1) * timings["No communication"]["step_seconds"]
+        skipped = (FULL_FLOPS - 1) * lab[link]["timings"]["No communication"]["step_seconds"]
         return float(column(table, link, name)[0].split()[0]) + steps * skipped
 
     ours, ddp, peer = map(seconds, ("Local SGD, int2", "DDP", "DDP with PowerSGD, rank 16"))
@@ -118,9 +116,10 @@ def _network(folder: Path, results: Results) -> Iterator[list[str]]:
         NETWORK,
         "[`local_sgd_int2`](methods/local_sgd.md#language-models)",
         (
-            f"{1 / max(sent):.0f} to {1 / min(sent):.0f}× fewer bytes. Fine-tuning distilgpt2 on two CPU hosts at "
-            f"100 Mbit/s and 20 ms reaches DDP's loss an estimated [{ddp / ours:.1f}× sooner]"
-            f"(network_lab.md#time-to-ddps-loss), and {peer / ours:.1f}× sooner than PowerSGD (timed with 0.5.0)"
+            f"{1 / max(sent):.0f} to {1 / min(sent):.0f}× fewer bytes. Fine-tuning 21M weights of distilgpt2 on two "
+            f"CPU hosts at 100 Mbit/s and 20 ms reaches DDP's loss an estimated [{ddp / ours:.1f}× sooner]"
+            f"(network_lab.md#time-to-ddps-loss), and {peer / ours:.1f}× sooner than PowerSGD (two seeds, "
+            "timed with 0.5.0)"
         ),
         (
             f"Loss [{percent(min(losses.values()))} to {percent(losses[worst])}](evidence.md#few-bits-on-seven-models) "

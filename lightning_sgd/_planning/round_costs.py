@@ -95,8 +95,8 @@ def _nearest(setting: Setting) -> Setting:
 
 
 def loss_range(compression: str | None) -> str:
-    """Describe ``LOSS_RANGES`` for a format. Those of four bits or more count as uncompressed."""
-    return "{:+.1%} to {:+.1%}".format(*LOSS_RANGES.get(compression, LOSS_RANGES[None]))
+    """Describe ``LOSS_RANGES`` for a format."""
+    return "{:+.1%} to {:+.1%}".format(*LOSS_RANGES[compression])
 
 
 def encoding_seconds(num_parameters: float, compression: str | None, device: str) -> float:

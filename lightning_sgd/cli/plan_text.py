@@ -11,6 +11,7 @@ from rich.filesize import decimal
 
 from lightning_sgd._planning.plans import FSDP2, USABLE_MEMORY, Plan
 from lightning_sgd._planning.round_costs import (
+    LOSS_RANGES,
     MAX_PRODUCT,
     MAX_REPLICAS,
     advised_periods,
@@ -144,11 +145,13 @@ def describe(plan: Plan, today: Plan) -> str:
 
 def _loss(plan: Plan) -> str:
     replicas, period, compression, overlaps = plan.nearest
+    measured = plan.compression if plan.compression in LOSS_RANGES else None
     return (
         f"Loss: {plan.loss_gap:.1%} above DDP's for the nearest measured setting ({replicas} replicas, period "
         f"{period}, {compression}{', overlap' * overlaps}; a small transformer). Making up for that would "
         f"take about {plan.seconds_to_loss / plan.seconds - 1:.0%} more steps, which the choice allows for. Over all "
-        f"models of our studies, the gap was {loss_range(plan.compression)} (4 replicas, period 4, no overlap)."
+        f"models of our studies, the gap was {loss_range(measured)} (4 replicas, period 4, "
+        f"{measured or 'uncompressed'}, no overlap)."
     )
 
 

@@ -21,7 +21,7 @@ from lightning_sgd._inputs.validation import (
     warn_no_effect,
 )
 from lightning_sgd._lightning.loops import skips_backward
-from lightning_sgd._planning.round_costs import MIN_REPLICAS, advised_periods
+from lightning_sgd._planning.round_costs import MAX_PRODUCT, MIN_REPLICAS, advised_periods
 from lightning_sgd._run._message import action
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
@@ -304,7 +304,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             period, (advised, longest) = self.schedule.period(sys.maxsize), advised_periods(count)
             if period and period > longest:
                 rank_zero_warn(
-                    f"A period of {period} is long for {count} replicas: our study goes up to a product of 32, "
+                    f"A period of {period} is long for {count} replicas: our study ends at a product of {MAX_PRODUCT}, "
                     f"and the loss grew with the period. Pass `period={advised}` to {type(self).__name__}, or "
                     "form fewer replicas, as with `ranks_per_replica='node'`."
                 )

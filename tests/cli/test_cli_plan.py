@@ -128,7 +128,7 @@ def test_the_quoted_range_is_that_of_all_models(root, compression, num_models):
         gap
         for study in ("text_strategies", "distilgpt2", "other_models")
         for name, gap in mean_gaps(root, study).items()
-        if name.removesuffix(", compensated").endswith(compression or "uncompressed")
+        if name.endswith((f"{compression}, compensated", f"; {compression or 'uncompressed'}"))
     ]
     assert len(gaps) == num_models
     assert round_costs.LOSS_RANGES[compression] == (min(gaps), max(gaps))
@@ -144,6 +144,12 @@ def test_the_quoted_range_is_that_of_all_models(root, compression, num_models):
 )
 def test_a_lucky_seed_makes_neither_one_bit_nor_overlap_free(setting, expected):
     assert round_costs.nearest_measured(round_costs.Setting(*setting)) == expected
+
+
+def test_an_unmeasured_format_is_told_whose_range_it_gets(command, capsys):
+    command("plan", *SLOW, "--samples", "4M", "--compression", "int4")
+    printed = " ".join(capsys.readouterr().out.split())
+    assert "-1.8% to +6.4% (4 replicas, period 4, uncompressed, no overlap)" in printed
 
 
 def test_the_tables_of_the_planner_are_the_measured_ones(root):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 
 import pytest
 from jsonargparse.typing import Path_fr  # noqa: TC002  # the parser reads it
@@ -17,8 +16,6 @@ from lightning_sgd.study.runs import Run, run_name
 
 SGD = {"class_path": "SGD", "init_args": {"lr": 0.1, "momentum": 0.9}}
 SMOKE_TESTS = {"defaults", "digits"}
-# Released studies keep these rows, and their own controls, but they have no result with the present rounding.
-UNPUBLISHED = {"strategies": "int2|with SGD", "text_strategies": "Local.SGD(, int2)?$"}
 
 
 @pytest.mark.parametrize(
@@ -134,9 +131,6 @@ def test_steps_and_seconds_to_a_target(curve, sign, expected):
 def test_published_results_belong_to_the_current_study_files(name, root):
     study = read_study(built_in()[name])
     assert study.num_seeds >= 3
-    for method in list(study.methods):
-        if name in UNPUBLISHED and re.search(UNPUBLISHED[name], method):
-            del study.methods[method]
     check_published_results(study, root)
 
 
