@@ -177,13 +177,13 @@ ecosystem: .venv-ecosystem/.done ## Add the plug-ins to the models of six public
 	.venv-ecosystem/bin/python -m benchmarks.ecosystem
 
 bench: $(VENV)/.dev ## Benchmark every method beside its peers; those on Fashion-MNIST only where it is installed
-	for script in $(filter-out %/compression.py %/feature_collapse.py %/gradient_clipping.py %/priority_workloads.py %/wrong_labels.py,$(wildcard benchmarks/[!_]*.py)); do $(BIN)/python $$script || exit 1; done
-	for method in ml_bfgs novograd signprox tail_averaging tra; do $(BIN)/python benchmarks/optimizers.py --method $$method || exit 1; done
+	for script in $(filter-out %/batch_size_advice.py %/compression.py %/feature_collapse.py %/gradient_clipping.py %/priority_workloads.py %/wrong_labels.py,$(wildcard benchmarks/[!_]*.py)); do $(BIN)/python -m benchmarks.$$(basename $$script .py) || exit 1; done
+	for method in ml_bfgs novograd signprox tail_averaging tra; do $(BIN)/python -m benchmarks.optimizers --method $$method || exit 1; done
 	$(BIN)/python -m benchmarks.pretrained
 	if [ -d /usr/share/datasets/fashion-mnist ]; then $(BIN)/python -m benchmarks.pretrained.rescaling && $(BIN)/python -m benchmarks.feature_collapse; fi
 	if [ -d /usr/share/datasets/fashion-mnist ]; then \
-		for name in compression gradient_clipping priority_workloads; do $(BIN)/python benchmarks/$$name.py || exit 1; done; \
-		$(BIN)/python benchmarks/wrong_labels.py --parts overhead published large && $(BIN)/python -m benchmarks.backdoors; fi
+		for name in batch_size_advice compression gradient_clipping priority_workloads; do $(BIN)/python -m benchmarks.$$name || exit 1; done; \
+		$(BIN)/python -m benchmarks.wrong_labels --parts overhead published large && $(BIN)/python -m benchmarks.backdoors; fi
 
 netlab: $(VENV)/.dev ## Compare strategies on hosts with slow links, in network namespaces (Linux, root), 12 minutes
 	$(BIN)/python -m benchmarks.netlab

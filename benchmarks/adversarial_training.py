@@ -1,38 +1,32 @@
 """Adversarial training: time the attack against other libraries, and a step against a plain PyTorch loop.
 
-    python benchmarks/adversarial_training.py
+    python -m benchmarks.adversarial_training
 
 Times are CPU times of one thread, in turns, for a small convolutional network on images of 3×32×32 pixels. The other
 libraries are measured if they can be imported; they need no place in the environment:
 
     pip install --no-deps --target peers torchattacks adversarial-robustness-toolbox
-    PYTHONPATH=peers python benchmarks/adversarial_training.py
+    PYTHONPATH=peers python -m benchmarks.adversarial_training
 """
 
 from __future__ import annotations
 
-import argparse
 import gc
 import importlib
-import logging
 import time
-import warnings
 from collections.abc import Callable
-from pathlib import Path
 from statistics import fmean, median
 from typing import Any
 
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
-from rich.box import MARKDOWN
-from rich.console import Console
 from rich.table import Table
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
+from benchmarks._shared import argument_parser, publish, silence
 from lightning_sgd import AdversarialTraining, LpAttack
-from lightning_sgd._system.terminal import speak_to_any_terminal
 
 EPS, STEPS, BATCH = 8 / 255, 10, 32
 STEP_SIZE = 2 / 255
@@ -250,34 +244,17 @@ def _ratios(times: list[float], reference: list[float]) -> tuple[str, str, str]:
     return f"{1e3 * median(times):.1f}", f"{median(ratios):.2f}", f"{low:.2f}–{high:.2f}"
 
 
-def save_table(path: Path, table: Table) -> None:
-    """Write the table as a fragment that documentation can include."""
-    table.box = MARKDOWN
-    console = Console(width=120)
-    with console.capture() as lines:
-        console.print(table)
-    path.write_text(
-        "\n".join(map(str.rstrip, lines.get().strip().splitlines())) + "\n", encoding="utf-8"
-    )
-
-
 def main() -> None:
     """Measure, print, and keep the tables."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--output", type=Path, metavar="DIR", help="also write the tables here")
-    parser.add_argument("--quick", action="store_true", help="two rounds (smoke test)")
+    parser = argument_parser(__doc__, output="FOLDER", quick="two rounds (smoke test)")
     options = parser.parse_args()
     torch.set_num_threads(1)
-    warnings.simplefilter("ignore")
-    logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
+    silence()
     num_attacks, num_batches = (2, 10) if options.quick else (25, 50)
     tables = {"attack": attack_table(num_attacks), "step": step_table(num_batches)}
     for name, table in tables.items():
-        Console(width=120).print(table)
-        if options.output:
-            save_table(options.output / f"adversarial_training_{name}.md", table)
+        publish(options.output and options.output / f"adversarial_training_{name}.md", table)
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

@@ -3,18 +3,16 @@
 Every round calls every candidate once, in random order, on the same rows; ratios are taken within a round, so that the
 drift of a shared machine cancels in their median.
 
-    python benchmarks/aggregation.py
-    python benchmarks/aggregation.py --large          # 8 rows of 100 million numbers, with the peak of the memory
-    python benchmarks/aggregation.py --device cuda --workers 64 --length 1e7
+    python -m benchmarks.aggregation
+    python -m benchmarks.aggregation --large          # 8 rows of 100 million numbers, with the peak of the memory
+    python -m benchmarks.aggregation --device cuda --workers 64 --length 1e7
 """
 
 from __future__ import annotations
 
-import argparse
 import importlib
 import importlib.util
 import json
-import platform
 import random
 import statistics
 import sys
@@ -23,17 +21,17 @@ import types
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from operator import truediv
-from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
-from rich.box import MARKDOWN, SIMPLE_HEAD
-from rich.console import Console
 from rich.table import Table
 from torch import Tensor
 
+from benchmarks._shared import argument_parser, command, machine, publish
 from lightning_sgd import ALIE, ARC, IPM, NNM, Bucketing, CenteredClipping, Clip, get_aggregator
-from lightning_sgd._system.terminal import speak_to_any_terminal
+
+if TYPE_CHECKING:
+    import argparse
 
 Function = Callable[[Tensor], Any]
 
@@ -298,7 +296,7 @@ def _mistakes_with_rows(peer: Any, rows: Tensor) -> list[tuple[str, str, str]]:
 
 def as_tables(results: list[Result], wrong: list[tuple[str, str, str]]) -> list[Table]:
     """Times and results, and where byzfl is wrong."""
-    times = Table(box=SIMPLE_HEAD)
+    times = Table()
     for header in ("rule", "ms", "byzfl, ms", "speedup", "difference", "note"):
         left = header in {"rule", "note"}
         times.add_column(header, justify="left" if left else "right", no_wrap=True)
@@ -318,7 +316,7 @@ def as_tables(results: list[Result], wrong: list[tuple[str, str, str]]) -> list[
         )
     tables = [times]
     if wrong:
-        errors = Table(box=SIMPLE_HEAD)
+        errors = Table()
         for header in ("input and rule", "byzfl", "ours"):
             errors.add_column(header, no_wrap=True)
         for row in wrong:
@@ -346,43 +344,18 @@ def large(clock: Callable[[], float]) -> str:
 
 
 def describe(options: argparse.Namespace) -> str:
-    """The machine and the settings behind the numbers."""
-    device: torch.device = options.device
-    if device.type == "cuda":
-        where = torch.cuda.get_device_name(device)
-    else:
-        where = f"{_cpu_name()}, threads: {torch.get_num_threads()}"
+    """Describe the settings behind the numbers."""
     spent = " Thread CPU time, measured under load." * options.cpu_time
     return (
-        f"{where}, torch {torch.__version__}, float32; n = {options.workers}, f = {options.faulty}, "
+        f"Threads: {torch.get_num_threads()}, float32; n = {options.workers}, f = {options.faulty}, "
         f"d = {int(options.length):_}, ALIE with z = 1.5. Medians of {options.rounds} rounds; "
         f"ratios within a round.{spent}"
     )
 
 
-def _cpu_name() -> str:
-    info = Path("/proc/cpuinfo")
-    lines = info.read_text(encoding="utf-8").splitlines() if info.exists() else []
-    names = [line.split(":", 1)[1].strip() for line in lines if line.startswith("model name")]
-    return names[0] if names else platform.processor() or platform.machine()
-
-
-def save(path: Path, tables: list[Table], description: str) -> None:
-    """Write the tables as a fragment that documentation can include."""
-    parts = []
-    for table in tables:
-        table.box = MARKDOWN
-        console = Console(width=160)
-        with console.capture() as lines:
-            console.print(table)
-        parts.append("\n".join(map(str.rstrip, lines.get().strip().splitlines())))
-    command = " ".join(["python benchmarks/aggregation.py", *sys.argv[1:]])
-    path.write_text("\n\n".join([f"`{command}`", *parts, description]) + "\n", encoding="utf-8")
-
-
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     """Read the command line."""
-    parser = argparse.ArgumentParser(description="Time aggregation rules against byzfl.")
+    parser = argument_parser(__doc__, output="FOLDER", quick="run a short smoke test")
     parser.add_argument("--workers", type=int, default=20, help="number of workers (default: 20)")
     parser.add_argument("--faulty", type=int, default=4, help="faulty workers (default: 4)")
     parser.add_argument("--length", type=float, default=1e6, help="gradient size (default: 1e6)")
@@ -394,8 +367,6 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--cpu-time", action="store_true", help="measure thread CPU time, for a loaded machine"
     )
-    parser.add_argument("--output", type=Path, metavar="DIR", help="also write the results there")
-    parser.add_argument("--quick", action="store_true", help="run a short smoke test")
     return parser.parse_args(arguments)
 
 
@@ -414,17 +385,17 @@ def main(arguments: Sequence[str] | None = None) -> None:
     results = compare(candidates(n, f, rows, peer), rows, options.rounds, clock)
     wrong = mistakes(peer, min(int(options.length), 10**6)) if peer is not None else []
     tables, description = as_tables(results, wrong), "\n\n".join([describe(options), *lines])
-    for table in tables:
-        Console(width=160).print(table)
-    print(description)
+    file = options.output and options.output / "aggregation_cpu.md"
+    publish(file, command(), *tables, description, device=options.device)
     if options.output:
-        options.output.mkdir(parents=True, exist_ok=True)
-        record = {"on": description, "results": [asdict(r) for r in results], "mistakes": wrong}
+        record = {
+            "on": f"{description} {machine(options.device)}",
+            "results": [asdict(r) for r in results],
+            "mistakes": wrong,
+        }
         text = json.dumps(record, indent=1, ensure_ascii=False)
         (options.output / "aggregation_cpu.json").write_text(text + "\n", encoding="utf-8")
-        save(options.output / "aggregation_cpu.md", tables, description)
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

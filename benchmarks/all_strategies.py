@@ -1,11 +1,10 @@
 """Compare every strategy that runs on GPUs with DDP: time per step, peak device memory, bytes sent.
 
-python benchmarks/all_strategies.py --accelerator cuda --num-ranks 2 --width 4096
+python -m benchmarks.all_strategies --accelerator cuda --num-ranks 2 --width 4096
 """
 
 from __future__ import annotations
 
-import argparse
 import gc
 import logging
 import os
@@ -23,9 +22,12 @@ from lightning.pytorch.strategies import DDPStrategy
 from torch.utils.data import DataLoader, TensorDataset
 
 import lightning_sgd
+from benchmarks._shared import argument_parser, markdown, publish
 from lightning_sgd._run.protocols import CountsTraffic
-from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
+
+if lightning_sgd.TYPE_CHECKING:
+    import argparse
 
 WARM_UP, BATCH_SIZE = 10, 64
 STRATEGIES: dict[str, Any] = {
@@ -98,7 +100,7 @@ def measure(name: str, args: argparse.Namespace) -> tuple[float, float, float]:
 
 def main() -> None:
     """Run the strategies in turns, and print a table on rank 0."""
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argument_parser(__doc__)
     parser.add_argument("--accelerator", choices=["cpu", "cuda"], default="cpu")
     parser.add_argument("--num-ranks", type=int, default=2)
     parser.add_argument("--width", type=int, default=256)
@@ -111,16 +113,14 @@ def main() -> None:
     if torch.distributed.get_rank():
         return
     print(f"{args.num_ranks} ranks on {args.accelerator}, {torch.distributed.get_backend()}\n")
-    print("| strategy | ms per step | time × DDP | peak MB on the device | MB sent per step |")
-    print("| --- | ---: | ---: | ---: | ---: |")
+    rows = [["strategy", "ms per step", "time × DDP", "peak MB on the device", "MB sent per step"]]
     for name in STRATEGIES:
         seconds, peak, sent = map(median, zip(*(each[name] for each in rounds), strict=True))
         ratio = median(each[name][0] / each["DDP"][0] for each in rounds)
-        print(
-            f"| {name} | {1e3 * seconds:.2f} | {ratio:.2f} | {peak / 1e6:.0f} | {sent / 1e6:.3g} |"
-        )
+        sizes = f"{peak / 1e6:.0f}", f"{sent / 1e6:.3g}"
+        rows.append([name, f"{1e3 * seconds:.2f}", f"{ratio:.2f}", *sizes])
+    publish(None, markdown(rows), device=torch.device(args.accelerator))
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

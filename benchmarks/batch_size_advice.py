@@ -1,16 +1,13 @@
 """Check the advice of CriticalBatchSizeMonitor against sweeps over batch size and learning rate.
 
-python benchmarks/batch_size_advice.py /usr/share/datasets/fashion-mnist --output docs/results
+python -m benchmarks.batch_size_advice /usr/share/datasets/fashion-mnist --output docs/results
 """
 
 from __future__ import annotations
 
-import argparse
-import logging
 import math
 import re
 import statistics
-import warnings
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -24,9 +21,9 @@ from torch import Tensor, nn
 from torch.nn.functional import avg_pool2d, cross_entropy
 from torch.utils.data import DataLoader, RandomSampler, TensorDataset
 
+from benchmarks._shared import argument_parser, publish, silence, table_head, table_row
 from lightning_sgd import CriticalBatchSizeMonitor
-from lightning_sgd._system.terminal import speak_to_any_terminal
-from lightning_sgd.study.idx import read_split
+from lightning_sgd.study.idx import DEBIAN_FOLDER, read_split
 
 NUM_SEEDS, NUM_EVALUATED, WARM_UP, MAX_STEPS = 3, 2048, 10, 4000
 COLUMNS = "Workload", "Critical", "Batch", "Noise scale", "Advice"
@@ -139,14 +136,14 @@ class Sweep:
 
 def main() -> None:
     """Run the sweeps, and print the table."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("fashion_mnist", type=Path, help="folder of the IDX files")
-    parser.add_argument("--output", type=Path, help="folder for the table")
+    parser = argument_parser(__doc__, output="FOLDER")
+    parser.add_argument(
+        "fashion_mnist", type=Path, nargs="?", default=DEBIAN_FOLDER, help="folder of the IDX files"
+    )
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
-    warnings.simplefilter("ignore")
-    logging.disable(logging.INFO)
+    silence()
     images, labels = read_split(arguments.fashion_mnist, "train")
     pixels = avg_pool2d(images[:, None].float(), 2).flatten(1)
     fashion = Rows((pixels - pixels.mean()) / pixels.std(), labels)
@@ -160,16 +157,12 @@ def main() -> None:
             "Fashion-MNIST", fashion, 0.55, "AdamW", 0.002, (8, 32, 128, 512, 2048), num_monitored=1
         ),
     ]
-    lines = []
-    for rows in ([[*COLUMNS, *RATIOS], ["---"] * 9], *(sweep.rows() for sweep in sweeps)):
-        for row in rows:
-            lines.append(f"| {' | '.join(row)} |")
-            print(lines[-1], flush=True)
-    if arguments.output:
-        file = arguments.output / "batch_size_advice.md"
-        file.write_text("\n".join(lines) + "\n", encoding="utf-8")
+    lines = [table_head(*COLUMNS, *RATIOS)]
+    for row in (row for sweep in sweeps for row in sweep.rows()):
+        lines.append(table_row(*row))
+        print(lines[-1], flush=True)
+    publish(arguments.output and arguments.output / "batch_size_advice.md", "\n".join(lines))
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

@@ -4,13 +4,12 @@ Every line combines the gradients of all ranks: copy them into a buffer, communi
 timed in turns, so that other load on the machine affects all of them. "All-gather" is the cost if every rank combines
 everything. Whole training steps are timed by `byzantine_step.py`.
 
-    python benchmarks/byzantine.py
-    python benchmarks/byzantine.py --num-ranks 8 --num-parameters 100000
+    python -m benchmarks.byzantine
+    python -m benchmarks.byzantine --num-ranks 8 --num-parameters 100000
 """
 
 from __future__ import annotations
 
-import argparse
 import os
 import tempfile
 import time
@@ -21,23 +20,26 @@ from statistics import median
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
+from typing import TYPE_CHECKING
+
 import torch
 import torch.distributed as dist
-from rich.box import MARKDOWN
-from rich.console import Console
 from rich.table import Table
 from torch import Tensor
 from torch.multiprocessing.spawn import start_processes
 
+from benchmarks._shared import argument_parser, command, publish
 from lightning_sgd import get_aggregator
 from lightning_sgd._system.processes import START_METHOD
-from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic, send_traffic
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Purpose
 from lightning_sgd.strategies._equal.gradient_replica import GradientReplica
 from lightning_sgd.strategies.byzantine.bucket_scatter import count_buckets
 from lightning_sgd.strategies.byzantine.sharded_rule import NoResult, ShardedRule
+
+if TYPE_CHECKING:
+    import argparse
 
 RULES = ("mean", "filter", "median", "trmean", "geomed", "mda", "nnm+trmean")
 Step = Callable[[], None]
@@ -144,13 +146,12 @@ def work(rank: int, args: argparse.Namespace, folder: Path) -> None:
 
 def main() -> None:
     """Time all lines in turns, and print the table."""
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argument_parser(__doc__, output="FILE")
     parser.add_argument("--num-ranks", type=int, default=4)
     parser.add_argument("--num-parameters", type=int, default=1_000_000)
     parser.add_argument("--num-byzantine", type=int, default=1)
     parser.add_argument("--repeats", type=int, default=10)
     parser.add_argument("--rounds", type=int, default=15)
-    parser.add_argument("--output", type=Path, help="Markdown file for the table")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         start_processes(
@@ -162,7 +163,7 @@ def main() -> None:
     ring, _ = all_reduce_traffic(gradient, args.num_ranks)
     sent["gloo all-reduce"] = ring
     sent["all-gather, then filter"], _ = send_traffic(gradient, args.num_ranks - 1)
-    table = Table(box=MARKDOWN)
+    table = Table()
     for heading in ("one gradient", "ms", "× all-reduce", "kB sent per rank", "× all-reduce"):
         table.add_column(heading, justify="left" if heading == "one gradient" else "right")
     baseline = seconds["gloo all-reduce"]
@@ -170,17 +171,12 @@ def main() -> None:
         ratio = median(x / y for x, y in zip(times, baseline, strict=True))
         numbers = f"{1e3 * median(times):.1f}", f"{ratio:.2f}"
         table.add_row(name, *numbers, f"{sent[name] / 1e3:.1f}", f"{sent[name] / ring:.4f}")
-    console = Console(width=120, record=True)
-    console.print(table)
-    print(
+    conditions = (
         f"{args.num_parameters} parameters, f = {args.num_byzantine}, {args.num_ranks} ranks of one thread on one "
         f"machine, gloo over loopback; medians of {args.rounds} rounds, ratios within a round."
     )
-    if args.output:
-        lines = map(str.rstrip, console.export_text().splitlines())  # rich pads every line
-        args.output.write_text("\n".join(lines).strip() + "\n", encoding="utf-8")
+    publish(args.output, command(), table, conditions)
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

@@ -3,18 +3,16 @@
 One network is trained with small batches, where a step is mostly exchange, and with large ones, where it is mostly
 computation. Strategies train in turns, so that other load on the machine affects all of them.
 
-    python benchmarks/byzantine_step.py
+    python -m benchmarks.byzantine_step
     sudo python -m benchmarks.byzantine_step --rate 200mbit
 """
 
 from __future__ import annotations
 
 import argparse
-import logging
 import os
 import tempfile
 import time
-import warnings
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -28,15 +26,14 @@ import torch.distributed as dist
 from lightning.fabric.plugins.environments.torchelastic import TorchElasticEnvironment
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.strategies import DDPStrategy, Strategy
-from rich.box import MARKDOWN
-from rich.console import Console
 from rich.table import Table
 from torch import Tensor, nn
 from torch.multiprocessing.spawn import start_processes
 
+from benchmarks._shared import argument_parser, command, publish, silence
+from benchmarks.netlab.launch import run_module
 from lightning_sgd import ByzantineStrategy
 from lightning_sgd._system.processes import START_METHOD
-from lightning_sgd._system.terminal import speak_to_any_terminal
 
 WARM_UP = 3
 """Steps before those that count: DDP rearranges its buckets in the second."""
@@ -108,8 +105,7 @@ def work(rank: int, args: argparse.Namespace, folder: Path, meet: str) -> None:
     host, local = (rank, 0) if args.rate else (0, rank)
     place = {"RANK": rank, "GROUP_RANK": host, "LOCAL_RANK": local, "WORLD_SIZE": args.num_ranks}
     os.environ.update({name: str(value) for name, value in place.items()})
-    logging.disable(logging.WARNING)
-    warnings.simplefilter("ignore")
+    silence()
     dist.init_process_group("gloo", init_method=meet, rank=rank, world_size=args.num_ranks)
     seconds: dict[tuple[int, str], list[float]] = {}
     for batch_size in args.batch_sizes:
@@ -124,7 +120,7 @@ def work(rank: int, args: argparse.Namespace, folder: Path, meet: str) -> None:
 
 def table_of(seconds: dict[tuple[int, str], list[float]]) -> Table:
     """Make the table of medians over the rounds; ratios are taken within a round."""
-    table = Table("one step", box=MARKDOWN)
+    table = Table("one step")
     for heading in ("batch", "ms", "× DDP", "min", "max"):
         table.add_column(heading, justify="right")
     for (batch_size, name), times in seconds.items():
@@ -136,14 +132,13 @@ def table_of(seconds: dict[tuple[int, str], list[float]]) -> Table:
 
 def main() -> None:
     """Time all lines in turns, and print the table."""
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argument_parser(__doc__, output="FILE")
     parser.add_argument("--num-ranks", type=int, default=4)
     parser.add_argument("--width", type=int, default=360, help="360 makes a million parameters")
     parser.add_argument("--batch-sizes", type=int, nargs="+", default=[32, 1024])
     parser.add_argument("--steps", type=int, default=12)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--rate", help="simulate links of this bandwidth, e.g. 200mbit")
-    parser.add_argument("--output", type=Path, help="Markdown file for the table")
     parser.add_argument("--worker", nargs=3, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.worker:
@@ -153,26 +148,18 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         if args.rate:
-            # Only here: a script that is started by its path does not find its neighbours.
-            from benchmarks.netlab.launch import run_module
-
             run_module("benchmarks.byzantine_step", args.num_ranks, args.rate, folder)
         else:
             given = (args, folder, f"file://{folder}/meet")
             start_processes(work, args=given, nprocs=args.num_ranks, start_method=START_METHOD)
         seconds = torch.load(folder / "found")
-    console = Console(width=120, record=True)
-    console.print(table_of(seconds))
-    print(
+    conditions = (
         f"{sum(param.numel() for param in Net(args.width).parameters())} parameters, {args.num_ranks} ranks of one "
-        f"thread on {os.cpu_count()} cores, gloo over {args.rate or 'loopback'}; {args.rounds} rounds of "
+        f"thread, gloo over {args.rate or 'loopback'}; {args.rounds} rounds of "
         f"{args.steps} steps."
     )
-    if args.output:
-        rows = map(str.rstrip, console.export_text().splitlines())  # rich pads every line
-        args.output.write_text("\n".join(rows).strip() + "\n", encoding="utf-8")
+    publish(args.output, command(), table_of(seconds), conditions)
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

@@ -1,19 +1,16 @@
 """Measure the extra memory of saving and loading a checkpoint, as one file and as a folder. Requires Linux and glibc.
 
-python benchmarks/checkpoint_memory.py --output docs/results/checkpoint_memory.md
+python -m benchmarks.checkpoint_memory --output docs/results/checkpoint_memory.md
 """
 
 from __future__ import annotations
 
-import argparse
 import ctypes
 import gc
 import json
-import logging
 import os
 import sys
 import tempfile
-import warnings
 from pathlib import Path
 from textwrap import fill
 from typing import Any
@@ -26,9 +23,9 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
+from benchmarks._shared import argument_parser, command, publish, silence, table_head
 from lightning_sgd import LocalSGDStrategy
 from lightning_sgd._system.processes import START_METHOD
-from lightning_sgd._system.terminal import speak_to_any_terminal
 
 DEPTH, SAVED_AT = 16, 3
 M_MMAP_THRESHOLD = -3
@@ -157,20 +154,24 @@ def measure(width: int, num_ranks: int, num_shards: int, is_folder: bool) -> lis
 
 def main() -> None:
     """Measure, and print the page."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else "")
+    parser = argument_parser(__doc__, output="FILE")
     parser.add_argument("--width", type=int, default=362)
     parser.add_argument("--num-ranks", type=int, nargs="+", default=[2, 8])
-    parser.add_argument("--output", type=Path, help="Markdown file for the results")
     args = parser.parse_args()
-    logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
-    logging.getLogger("lightning.fabric").setLevel(logging.ERROR)
-    warnings.simplefilter("ignore")
+    silence()
     # Freed tensors then return to the system, and cannot hide later allocations.
     ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 2**16)
     model = 4 * DEPTH * args.width * (args.width + 1)
     rows = [
-        "| format | ranks | own state, MB | save | save in validation | resume | resume with one replica fewer |",
-        "| --- | ---: | ---: | ---: | ---: | ---: | ---: |",
+        table_head(
+            "format",
+            "ranks",
+            "own state, MB",
+            "save",
+            "save in validation",
+            "resume",
+            "resume with one replica fewer",
+        )
     ]
     for name, (num_shards, is_folder) in FORMATS.items():
         for num_ranks in (each for each in args.num_ranks if each > num_shards):
@@ -185,16 +186,10 @@ def main() -> None:
         "Peak resident memory above that of training, on the rank where it is largest, as a multiple of the rank's "
         f"own state: its weights and Adam's two moments. LocalSGDStrategy, a model of {model / 1e6:.0f} MB in "
         f"{DEPTH} layers, saved between two rounds. Resident memory includes the mapped pages of a single file, "
-        f"which the system can reclaim; `benchmarks/strategy_memory.py` measures saving one. One run each, on CPUs "
-        f"with torch {torch.__version__}."
+        f"which the system can reclaim; `benchmarks/strategy_memory.py` measures saving one. One run each."
     )
-    command = " ".join(["python benchmarks/checkpoint_memory.py", *sys.argv[1:]])
-    page = "\n".join([f"`{command}`", "", *rows, "", fill(conditions, 120), ""])
-    print(page)
-    if args.output:
-        args.output.write_text(page, encoding="utf-8")
+    publish(args.output, command(), "\n".join(rows), fill(conditions, 120))
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

@@ -2,12 +2,11 @@
 
 CPU seconds of whole processes, medians of interleaved rounds; `fit` trains one step on a model of Lightning.
 
-    python benchmarks/command_line.py
+    python -m benchmarks.command_line
 """
 
 from __future__ import annotations
 
-import argparse
 import math
 import os
 import subprocess
@@ -16,11 +15,9 @@ import tempfile
 from pathlib import Path
 from statistics import median
 
-from rich.box import MARKDOWN
-from rich.console import Console
 from rich.table import Table
 
-from lightning_sgd._system.terminal import speak_to_any_terminal
+from benchmarks._shared import argument_parser, publish
 
 STEPS = 100_000
 PLAIN = """
@@ -56,9 +53,8 @@ def cpu_seconds(command: list[str], folder: Path) -> float:
 
 def main() -> None:
     """Compare all in turns."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    parser = argument_parser(__doc__, output="FILE")
     parser.add_argument("--rounds", type=int, default=5, help="timing rounds (default: 5)")
-    parser.add_argument("--output", type=Path, metavar="FILE", help="save the table as Markdown")
     args = parser.parse_args()
     ours = str(Path(sys.executable).with_name("lightning-sgd"))
     commands = {
@@ -77,16 +73,11 @@ def main() -> None:
         ][1:]
     seconds = {label: median(found[label] for found in rounds) for label in commands}
     plain = next(iter(seconds.values()))
-    table = Table("command", "CPU seconds", "× LightningCLI", box=MARKDOWN)
+    table = Table("command", "CPU seconds", "× LightningCLI")
     for label, value in seconds.items():
         table.add_row(label, f"{value:.2f}", f"{value / plain:.2f}")
-    lines = Console(width=100, color_system=None, record=True)
-    lines.print(table)
-    if args.output:
-        text = "\n".join(line.rstrip() for line in lines.export_text().strip().splitlines())
-        args.output.write_text(text + "\n", encoding="utf-8")
+    publish(args.output, table)
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

@@ -3,27 +3,23 @@
 Half a percent of a long step is lost in the noise. So the layers are tiny, and the difference is given in milliseconds:
 hooks and reports do not grow with the size of layers. Trainings with and without the monitor take turns.
 
-    python benchmarks/communication_monitor.py
+    python -m benchmarks.communication_monitor
 """
 
 from __future__ import annotations
 
-import argparse
 import gc
-import logging
 import tempfile
 import time
-import warnings
-from pathlib import Path
 from statistics import median, quantiles
 
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
 from torch import Tensor, nn
 
+from benchmarks._shared import argument_parser, markdown, publish, silence
 from lightning_sgd import CommunicationMonitor
 from lightning_sgd._system.processes import START_METHOD
-from lightning_sgd._system.terminal import speak_to_any_terminal
 
 WARM_UP, STEPS = 50, 200
 GOAL = 0.005
@@ -72,14 +68,11 @@ def time_step(folder: str, *callbacks: Callback) -> float:
 
 def main() -> None:
     """Measure in turns."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    parser = argument_parser(__doc__, output="FILE")
     parser.add_argument("--rounds", type=int, default=21, help="timing rounds (default: 21)")
-    parser.add_argument("--output", type=Path, metavar="FILE", help="save the table as Markdown")
     args = parser.parse_args()
     torch.set_num_threads(1)
-    warnings.simplefilter("ignore")
-    for name in ("lightning.pytorch", "lightning.fabric"):
-        logging.getLogger(name).setLevel(logging.ERROR)
+    silence()
     plain, added = [], []
     for _ in range(args.rounds):
         monitor = CommunicationMonitor(
@@ -89,15 +82,10 @@ def main() -> None:
             plain.append(time_step(folder))
             added.append(time_step(folder, monitor) - plain[-1])
     low, middle, high = quantiles(added)
-    text = (
-        f"| ms per step of DDP | ms added | quartiles | below {GOAL:.1%} of steps from |\n|---|---|---|---|\n"
-        f"| {median(plain):.2f} | {middle:.2f} | {low:.2f} to {high:.2f} | {middle / GOAL:.0f} ms |\n"
-    )
-    print(text)
-    if args.output:
-        args.output.write_text(text, encoding="utf-8")
+    titles = "ms per step of DDP", "ms added", "quartiles", f"below {GOAL:.1%} of steps from"
+    times = f"{median(plain):.2f}", f"{middle:.2f}", f"{low:.2f} to {high:.2f}"
+    publish(args.output, markdown([titles, [*times, f"{middle / GOAL:.0f} ms"]]))
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

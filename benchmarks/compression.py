@@ -1,7 +1,7 @@
 """Compare Local SGD with compressed rounds to DDP on Fashion-MNIST: test accuracy and bytes sent.
 
     apt-get install dataset-fashion-mnist
-    python benchmarks/compression.py --data /usr/share/datasets/fashion-mnist --output docs/results
+    python -m benchmarks.compression --data /usr/share/datasets/fashion-mnist --output docs/results
 
 Every run is saved to `compression.json` as it ends. Runs found there are not repeated; delete the file to start over.
 Fashion-MNIST is by Han Xiao, Kashif Rasul and Roland Vollgraf (Zalando Research, 2017), under the MIT license.
@@ -9,20 +9,17 @@ Fashion-MNIST is by Han Xiao, Kashif Rasul and Roland Vollgraf (Zalando Research
 
 from __future__ import annotations
 
-import argparse
 import json
-import logging
 import os
 import sys
 import tempfile
-import warnings
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from datetime import timedelta
 from pathlib import Path
 from statistics import fmean
 from textwrap import fill
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
@@ -30,12 +27,15 @@ import torch
 from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor, nn
 
+from benchmarks._shared import argument_parser, markdown, publish, silence
 from lightning_sgd import LocalSGDStrategy
 from lightning_sgd._system.processes import START_METHOD
-from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.callbacks.communication_monitor.traffic_source import find_source
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
 from lightning_sgd.study.idx import Split, read_split
+
+if TYPE_CHECKING:
+    import argparse
 
 NUM_RANKS, PERIOD, BATCH_SIZE, WIDTH = 4, 32, 64, 256
 NUM_HELD_OUT = 5000
@@ -182,7 +182,7 @@ def as_page(runs: dict[str, list[Run]], num_steps: int) -> str:
     """Write the table and the conditions of the measurement."""
     titles = ["method", "learning rate", "test accuracy, %", "by seed", "points above DDP"]
     titles += ["kB sent per step and rank", "× fewer than float32", "× fewer than DDP"]
-    lines = [titles, ["---", *["---:"] * (len(titles) - 1)]]
+    lines = [titles]
     accuracy = {method: fmean(run.test for run in each) for method, each in runs.items()}
     sent = {method: fmean(run.num_bytes for run in each) for method, each in runs.items()}
     for method, each in runs.items():
@@ -198,36 +198,30 @@ def as_page(runs: dict[str, list[Run]], num_steps: int) -> str:
         )
     conditions = (
         f"Fashion-MNIST (Xiao, Rasul and Vollgraf, Zalando Research, 2017), a 784–{WIDTH}–10 MLP, {num_steps} steps of "
-        f"AdamW with cosine decay, mean of {len(SEEDS)} seeds, torch {torch.__version__}. Local SGD: {NUM_RANKS} gloo "
+        f"AdamW with cosine decay, mean of {len(SEEDS)} seeds. Local SGD: {NUM_RANKS} gloo "
         f"ranks with batches of {BATCH_SIZE}, period {PERIOD}, outer Nesterov with its defaults; bytes are the "
         "strategy's own count. DDP: one process on the same global batches; its bytes are computed for a ring "
         f"all-reduce. DDP and float32 each chose a learning rate from {', '.join(map(str, LEARNING_RATES))} with the "
         f"first seed, on {NUM_HELD_OUT} held-out training images. The compressed runs use that of float32."
     )
-    table = "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+    table = markdown(lines)
     return f"{table}\n\n{fill(conditions, 120, break_on_hyphens=False)}\n"
 
 
 def main() -> None:
     """Measure, and write the page."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else "")
+    parser = argument_parser(__doc__, output=Path("runs/compression"))
     default = Path("/usr/share/datasets/fashion-mnist")
     parser.add_argument("--data", type=Path, default=default, help="folder of the four .gz files")
     parser.add_argument("--formats", nargs="*", default=METHODS[2:], choices=METHODS[2:])
     parser.add_argument("--num-steps", type=int, default=50 * PERIOD)
-    parser.add_argument("--output", type=Path, default=Path("runs/compression"), help="a folder")
     args = parser.parse_args()
     if not (args.data / "train-images-idx3-ubyte.gz").exists():
         sys.exit(f"No Fashion-MNIST in {args.data}: install dataset-fashion-mnist, or pass --data.")
-    logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
-    logging.getLogger("lightning.fabric").setLevel(logging.ERROR)
-    warnings.simplefilter("ignore")
+    silence()
     args.output.mkdir(parents=True, exist_ok=True)
-    page = as_page(measure(args), args.num_steps)
-    print(page)
-    (args.output / "compression.md").write_text(page, encoding="utf-8")
+    publish(args.output / "compression.md", as_page(measure(args), args.num_steps))
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

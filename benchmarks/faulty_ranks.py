@@ -4,12 +4,11 @@ Each run trains a 64-32-10 network on digits, with `ByzantineMonitor` at its def
 named if a warning or a closing message says to check it, and as listed if the closing message or an error gives its
 faults without that verdict. The full tables take about 25 CPU minutes.
 
-    python benchmarks/faulty_ranks.py --output docs/results
+    python -m benchmarks.faulty_ranks --output docs/results
 """
 
 from __future__ import annotations
 
-import argparse
 import json
 import logging
 import math
@@ -36,9 +35,9 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, IterableDataset
 
+from benchmarks._shared import argument_parser, markdown, publish, silence
 from lightning_sgd import ByzantineMonitor, ByzantineStrategy
 from lightning_sgd._system.processes import START_METHOD
-from lightning_sgd._system.terminal import speak_to_any_terminal
 
 NUM_RANKS, FAULTY, BATCH_SIZE, NUM_TRAIN, NUM_STEPS = 4, 2, 32, 1437, 400
 FACTORS = {"flipped sign": -1.0, "scaled × 10": 10.0, "scaled × 1000": 1000.0}
@@ -225,11 +224,6 @@ def _verdict(result: dict[str, Any]) -> str:
     return ("listed" if faulty in result["listed"] else "no") + others
 
 
-def _markdown(rows: list[list[str]]) -> str:
-    lines = [rows[0], ["---"] * len(rows[0]), *rows[1:]]
-    return "".join(f"| {' | '.join(line)} |\n" for line in lines)
-
-
 def tables(results: dict[Setting, dict[str, Any]]) -> dict[str, str]:
     """Return the table of faults and that of the controls. Losses are multiples of that of clean DDP."""
     clean = next(x["loss"] for s, x in results.items() if s.num_byzantine is None and not s.fault)
@@ -248,18 +242,14 @@ def tables(results: dict[Setting, dict[str, Any]]) -> dict[str, str]:
     for conditions in dict.fromkeys(s.conditions for s in runs):
         named = [bool(x["named"]) for s, x in runs.items() if s.conditions == conditions]
         controls.append([", ".join(conditions) or "plain", str(len(named)), str(sum(named))])
-    return {"faulty_ranks": _markdown(faults), "faulty_ranks_controls": _markdown(controls)}
+    return {"faulty_ranks": markdown(faults), "faulty_ranks_controls": markdown(controls)}
 
 
 def main() -> None:
     """Train, print the tables, and write them where asked."""
-    speak_to_any_terminal()
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--output", type=Path, metavar="DIR", help="folder for tables and numbers")
-    parser.add_argument("--quick", action="store_true", help="one fault, and short runs")
+    parser = argument_parser(__doc__, output="FOLDER", quick="one fault, and short runs")
     args = parser.parse_args()
-    logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
-    warnings.simplefilter("ignore")
+    silence()
     chosen = settings()
     if args.quick:
         chosen = [Setting(f, "NaN", 0.1, num_steps=60) for f in (None, 0, 1)]
@@ -268,12 +258,9 @@ def main() -> None:
     for setting in chosen:
         results[setting] = run(setting)
         print(*asdict(setting).values(), results[setting], flush=True)
-    made = tables(results)
-    print(*made.values(), sep="\n")
+    for name, text in tables(results).items():
+        publish(args.output and args.output / f"{name}.md", text)
     if args.output:
-        args.output.mkdir(parents=True, exist_ok=True)
-        for name, text in made.items():
-            (args.output / f"{name}.md").write_text(text, encoding="utf-8")
         lines = [json.dumps(asdict(s) | x, ensure_ascii=False) for s, x in results.items()]
         text = "[\n" + ",\n".join(lines) + "\n]\n"
         (args.output / "faulty_ranks.json").write_text(text, encoding="utf-8")

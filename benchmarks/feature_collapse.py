@@ -8,15 +8,11 @@ extra and Debian's ``dataset-fashion-mnist``.
 
 from __future__ import annotations
 
-import argparse
-import logging
 import time
-import warnings
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import pairwise, product
-from pathlib import Path
 from pydoc_data.topics import topics
 from statistics import fmean
 from typing import Any, NamedTuple
@@ -28,8 +24,8 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import DataLoader, StackDataset, TensorDataset
 
+from benchmarks._shared import argument_parser, publish, silence, table_head
 from lightning_sgd import RankMonitor
-from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.callbacks.rank_monitor.feature_hooks import DATA
 from lightning_sgd.study.idx import DEBIAN_FOLDER, read_split
 
@@ -242,14 +238,9 @@ def run(module: LightningModule, steps: int, **settings: Any) -> Result:
     return Result(" | ".join(cells), times)
 
 
-def header(*names: str) -> list[str]:
-    """Return the head of a table."""
-    return [f"| Run | {' | '.join(names)} |", "|---" * (1 + len(names)) + "|"]
-
-
 def small(runs: dict[str, Callable[[], Task]], seed: int) -> Iterator[str]:
     """Yield a row for each run. Without a time budget, the measurements are repeatable."""
-    yield from header(*FINDINGS)
+    yield table_head("Run", *FINDINGS)
     for name, build in runs.items():
         torch.manual_seed(seed)
         module = build()
@@ -294,13 +285,13 @@ def pretrained(seed: int) -> Iterator[str]:
         module = build()
         module.samples = data(module)
         results[name] = run(module, 400)
-    yield from header(*FINDINGS)
+    yield table_head("Run", *FINDINGS)
     yield from (f"| {name} | {result.findings} |" for name, result in results.items())
     results = {f"{name}, 400 steps": result for name, result in results.items()}
     results["Small transformer, 1,000 steps"] = run(transformer(True), 1000)
     results["Small MLP, 10,000 steps"] = run(Task(mlp(64, 128, 128, 32, 10)), 10_000)
     yield ""
-    yield from header("Training", "Measurements", "Overhead", "Of that, features")
+    yield table_head("Run", "Training", "Measurements", "Overhead", "Of that, features")
     yield from (f"| {name} | {result.times} |" for name, result in results.items())
 
 
@@ -311,21 +302,17 @@ def main() -> None:
         "others": partial(small, OTHERS),
         "pretrained": pretrained,
     }
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    parser = argument_parser(__doc__, output="FOLDER")
     parser.add_argument("--parts", nargs="+", choices=list(parts), default=list(parts))
     parser.add_argument("--seed", type=int, default=0, help="seed of weights and batches")
-    parser.add_argument("--output", type=Path, metavar="FOLDER", help="also write the tables there")
     options = parser.parse_args()
     torch.set_num_threads(1)
-    warnings.simplefilter("ignore")
-    logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
+    silence()
     for name in options.parts:
-        command = f"`python -m benchmarks.feature_collapse --parts {name}`"
-        print(text := "\n".join([command, "", *parts[name](options.seed)]), flush=True)
-        if options.output:
-            (options.output / f"features_{name}.md").write_text(text + "\n", encoding="utf-8")
+        line = f"`python -m benchmarks.feature_collapse --parts {name}`"
+        file = options.output and options.output / f"features_{name}.md"
+        publish(file, line, "\n".join(parts[name](options.seed)))
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

@@ -2,15 +2,11 @@
 
 An MLP on Fashion-MNIST. A bad batch has inputs 20 times too large and random labels.
 
-    python benchmarks/gradient_clipping.py
+    python -m benchmarks.gradient_clipping
 """
 
 from __future__ import annotations
 
-import argparse
-import logging
-import warnings
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -18,8 +14,8 @@ from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
+from benchmarks._shared import argument_parser, publish, silence, table_head, table_row
 from lightning_sgd import TailIndexMonitor
-from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.study.idx import read_split
 
 NUM_STEPS, BATCH_SIZE, BAD_STEPS = 600, 64, (100, 200, 300, 400, 500)
@@ -64,22 +60,26 @@ def train(data: tuple[Tensor, Tensor], seed: int, has_bad: bool, **settings: Any
 
 def main() -> None:
     """Print the table."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    parser = argument_parser(__doc__, output="FOLDER")
     parser.add_argument(
         "--fashion-mnist", default="/usr/share/datasets/fashion-mnist", metavar="FOLDER"
     )
-    parser.add_argument("--output", type=Path, metavar="FOLDER", help="keep the table as Markdown")
     args = parser.parse_args()
     torch.set_num_threads(1)
-    warnings.simplefilter("ignore")
-    logging.disable(logging.WARNING)
+    silence()
     data, (images, labels) = (
         read_split(args.fashion_mnist, "train"),
         read_split(args.fashion_mnist, "t10k"),
     )
     lines = [
-        "| Bad batches | Seed | Spikes at steps | Named value | Accuracy without clipping | With it |",
-        "|---:|---:|---|---:|---:|---:|",
+        table_head(
+            "Bad batches",
+            "Seed",
+            "Spikes at steps",
+            "Named value",
+            "Accuracy without clipping",
+            "With it",
+        )
     ]
     for has_bad in (True, False):
         for seed in range(2):
@@ -99,12 +99,9 @@ def main() -> None:
                 norms.clip_value,
                 *(f"{x:.1%}" for x in scores),
             )
-            lines.append(f"| {' | '.join(map(str, cells))} |")
-    print(text := "\n".join(lines))
-    if args.output:
-        (args.output / "gradient_clipping.md").write_text(f"{text}\n", encoding="utf-8")
+            lines.append(table_row(*cells))
+    publish(args.output and args.output / "gradient_clipping.md", "\n".join(lines))
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

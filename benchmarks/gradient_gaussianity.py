@@ -3,14 +3,12 @@
 One sample is the projection of 256 gradients on one direction; a look of the monitor tests some hundred directions, and
 its calibration two hundred times as many. Rounds take turns, so that a busy machine slows both.
 
-    python benchmarks/gradient_gaussianity.py
+    python -m benchmarks.gradient_gaussianity
 """
 
 from __future__ import annotations
 
-import argparse
 import json
-import platform
 import statistics
 import time
 import warnings
@@ -21,14 +19,12 @@ from operator import truediv
 from pathlib import Path
 
 import torch
-from rich.box import SIMPLE_HEAD
-from rich.console import Console
 from rich.table import Table
 from scipy import stats
 from torch import Tensor
 
+from benchmarks._shared import argument_parser, machine, publish
 from lightning_sgd import anderson_darling, gradient_gaussianity, jarque_bera, shapiro_wilk
-from lightning_sgd._system.terminal import speak_to_any_terminal
 
 PAIRS: dict[str, tuple[Callable[[Tensor], object], Callable[..., object]]] = {
     "Shapiro-Wilk": (shapiro_wilk, stats.shapiro),
@@ -93,7 +89,7 @@ def time_verdicts(rounds: int, coordinates: Sequence[int]) -> dict[int, float]:
 
 def as_table(results: Sequence[Result]) -> Table:
     """The results, one line each."""
-    table = Table(box=SIMPLE_HEAD)
+    table = Table()
     for header in ("test", "samples"):
         table.add_column(header)
     for header in ("ms", "SciPy, ms", "× SciPy"):
@@ -106,12 +102,11 @@ def as_table(results: Sequence[Result]) -> Table:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the comparison."""
-    parser = argparse.ArgumentParser(description="Time normality tests against SciPy.")
+    parser = argument_parser(__doc__, quick="a tenth of the samples, one round")
     parser.add_argument("--rows", type=int, default=1000, help="samples (default: 1000)")
     parser.add_argument("--length", type=int, default=256, help="sample size (default: 256)")
     parser.add_argument("--rounds", type=int, default=7, help="timing rounds (default: 7)")
     parser.add_argument("--json", type=Path, metavar="PATH", help="also write the numbers there")
-    parser.add_argument("--quick", action="store_true", help="a tenth of the samples, one round")
     options = parser.parse_args(arguments)
     torch.set_num_threads(1)
     warnings.simplefilter("ignore", FutureWarning)  # about SciPy's result object of old
@@ -121,17 +116,19 @@ def main(arguments: Sequence[str] | None = None) -> None:
     for dtype in (torch.float32, torch.float64):
         samples = torch.randn(rows, options.length, generator=generator, dtype=dtype)
         results += [compare(name, samples, rounds) for name in PAIRS]
-    Console(width=100).print(as_table(results))
     verdicts = time_verdicts(1 if options.quick else 3, (10**4, 131072))
     for num, seconds in verdicts.items():
         print(f"Verdict on 256 gradients of {num} coordinates, calibrated: {seconds:.2f} s")
-    on = f"{platform.machine()} CPU, one thread, torch {torch.__version__}, {rows} × {options.length}"
-    print(f"{on}. CPU times, medians over {rounds} rounds.")
+    on = f"One thread, {rows} × {options.length}"
+    publish(None, as_table(results), f"{on}. CPU times, medians over {rounds} rounds.")
     if options.json:
-        record = {"on": on, "results": [asdict(r) for r in results], "verdict_seconds": verdicts}
+        record = {
+            "on": f"{on}. {machine()}",
+            "results": [asdict(r) for r in results],
+            "verdict_seconds": verdicts,
+        }
         options.json.write_text(json.dumps(record, indent=1) + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

@@ -3,28 +3,22 @@
 CPU time of an optimizer step of four accumulated batches, one thread, with a look after every step, over the same
 without a monitor; the smallest of several rounds each, in turns. Four gradients a look in all cases.
 
-    python benchmarks/gradient_sources.py
+    python -m benchmarks.gradient_sources
 """
 
 from __future__ import annotations
 
-import argparse
 import json
-import logging
 import time
-import warnings
-from pathlib import Path
 from typing import Any
 
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer, seed_everything
-from rich.box import MARKDOWN
-from rich.console import Console
 from rich.table import Table
 from torch.utils.data import DataLoader, TensorDataset
 
+from benchmarks._shared import argument_parser, publish, silence
 from lightning_sgd import CriticalBatchSizeMonitor
-from lightning_sgd._system.terminal import speak_to_any_terminal
 
 ACCUMULATE, WIDTH = 4, 65536
 CASES: dict[str, dict[str, Any] | None] = {
@@ -95,35 +89,25 @@ def measure(case: dict[str, Any] | None, num_steps: int) -> float:
 
 def main() -> None:
     """Measure, print, and keep the table."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--output", type=Path, help="also write the table and the numbers here")
-    parser.add_argument("--quick", action="store_true", help="a few steps only (smoke test)")
+    parser = argument_parser(__doc__, output="FOLDER", quick="a few steps only (smoke test)")
     arguments = parser.parse_args()
     torch.set_num_threads(1)
-    warnings.simplefilter("ignore")
-    logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
+    silence()
     rounds, num_steps = (1, 3) if arguments.quick else (5, 20)
     times: dict[str, list[float]] = {name: [] for name in CASES}
     for _ in range(rounds):
         for name, case in CASES.items():
             times[name].append(measure(case, num_steps))
     best = {name: min(values) for name, values in times.items()}
-    table = Table("gradients", "CPU ms/step", "× no monitor", box=MARKDOWN)
+    table = Table("gradients", "CPU ms/step", "× no monitor")
     for name, value in best.items():
         table.add_row(name, f"{value:.1f}", f"{value / best['no monitor']:.2f}")
-    console = Console(width=100)
-    with console.capture() as lines:
-        console.print(table)
-    text = "\n".join(map(str.rstrip, lines.get().strip().splitlines())) + "\n"
-    print(text)
+    publish(arguments.output and arguments.output / "gradient_sources_cpu.md", table)
     if arguments.output:
-        arguments.output.mkdir(parents=True, exist_ok=True)
-        (arguments.output / "gradient_sources_cpu.md").write_text(text, encoding="utf-8")
         (arguments.output / "gradient_sources_cpu.json").write_text(
             json.dumps(best, indent=1) + "\n", encoding="utf-8"
         )
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

@@ -5,12 +5,11 @@ same seed ended with; its step size and weight decay are chosen on the validatio
 on synthetic data, on the 30 % of rows for the test, and on the models. Both networks hold out a tenth of the other rows
 for early stopping. Times are CPU seconds of one thread. XGBoost takes part where it is installed.
 
-    python benchmarks/grownet.py
+    python -m benchmarks.grownet
 """
 
 from __future__ import annotations
 
-import argparse
 import copy
 import json
 import math
@@ -20,13 +19,10 @@ from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from itertools import product
-from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any, Literal, TypeAlias
 
 import torch
-from rich.box import MARKDOWN
-from rich.console import Console
 from rich.table import Table
 from sklearn import datasets, ensemble, metrics
 from sklearn.model_selection import train_test_split
@@ -34,7 +30,7 @@ from sklearn.preprocessing import LabelEncoder, StandardScaler
 from threadpoolctl import threadpool_limits
 from torch import nn
 
-from lightning_sgd._system.terminal import speak_to_any_terminal
+from benchmarks._shared import argument_parser, publish
 from lightning_sgd.estimators import GrowNetClassifier, GrowNetRegressor
 
 Metric: TypeAlias = Literal["RMSE", "AUC", "accuracy"]
@@ -172,7 +168,7 @@ def tabulate(
 ) -> Table:
     """Show one quantity for all tables and models."""
     models = list(dict.fromkeys(run["model"] for run in runs))
-    shown = Table(title, *models, box=MARKDOWN)
+    shown = Table(title, *models)
     for table in dict.fromkeys(run["table"] for run in runs):
         found = [run for run in runs if run["table"] == table]
         cells = [show([run[key] for run in found if run["model"] == model]) for model in models]
@@ -182,11 +178,9 @@ def tabulate(
 
 def main() -> None:
     """Compare all on every table."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    parser = argument_parser(__doc__, output="FILE")
     parser.add_argument("--seeds", type=int, default=5, help="number of seeds (default: 5)")
     parser.add_argument("--tables", nargs="+", choices=TABLES, default=TABLES, help="default: all")
-    output_help = "save the tables as Markdown, and all runs as JSON beside it"
-    parser.add_argument("--output", type=Path, metavar="FILE", help=output_help)
     args = parser.parse_args()
     torch.set_num_threads(1)
     threadpool_limits(1)
@@ -195,17 +189,16 @@ def main() -> None:
         for run in compare(table, args.seeds):
             print("{table}, seed {seed}, {model}: {metric:.4f} in {seconds:.1f} s".format(**run))
             runs.append(run)
-    lines = Console(width=120, color_system=None, record=True)
-    lines.print(tabulate(runs, "test", "metric", with_error))
-    lines.print(tabulate(runs, "fit time, s", "seconds", lambda x: f"{fmean(x):.2f}"))
     title = "thousand rows predicted per second"
-    lines.print(tabulate(runs, title, "rows_per_second", lambda x: f"{fmean(x) / 1000:.0f}"))
+    publish(
+        args.output,
+        tabulate(runs, "test", "metric", with_error),
+        tabulate(runs, "fit time, s", "seconds", lambda x: f"{fmean(x):.2f}"),
+        tabulate(runs, title, "rows_per_second", lambda x: f"{fmean(x) / 1000:.0f}"),
+    )
     if args.output:
-        text = "\n".join(line.rstrip() for line in lines.export_text().strip().splitlines())
-        args.output.write_text(text + "\n", encoding="utf-8")
         args.output.with_suffix(".json").write_text(json.dumps(runs) + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

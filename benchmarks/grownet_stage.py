@@ -4,29 +4,25 @@ The arithmetic is a plain loop over the same layers: one pass of the earlier lea
 new learner, and the corrective steps; without loader, hooks or logging. It runs after each stage of the Trainer, so
 that both meet the same machine. CPU seconds of one thread, without validation.
 
-    python benchmarks/grownet_stage.py
+    python -m benchmarks.grownet_stage
 """
 
 from __future__ import annotations
 
-import argparse
 import copy
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import torch
 from lightning.pytorch import Callback, Trainer
-from rich.box import MARKDOWN
-from rich.console import Console
 from rich.table import Table
 from sklearn.datasets import make_friedman1
 from torch import Tensor, nn
 from torch.nn.functional import mse_loss
 
+from benchmarks._shared import argument_parser, publish
 from lightning_sgd import GrowNet
-from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.estimators import GrowNetRegressor
 
 SIZES = ((2000, 10, 64), (100_000, 30, 2048))
@@ -84,11 +80,10 @@ class StageTimes(Callback):
 
 def main() -> None:
     """Compare on a small and on a large table."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--output", type=Path, metavar="FILE", help="save the table as Markdown")
+    parser = argument_parser(__doc__, output="FILE")
     args = parser.parse_args()
     torch.set_num_threads(1)
-    table = Table("table", "batch", "stages", "seconds", "plain loop", "ratio", box=MARKDOWN)
+    table = Table("table", "batch", "stages", "seconds", "plain loop", "ratio")
     for num_rows, num_columns, batch_size in SIZES:
         times = StageTimes(batch_size)
         GrowNetRegressor(
@@ -103,13 +98,8 @@ def main() -> None:
             ours, least = sum(times.ours[first:last]), sum(times.least[first:last])
             names = f"{num_rows:,} × {num_columns}", str(batch_size), f"{first + 1} to {last}"
             table.add_row(*names, *(f"{value:.2f}" for value in (ours, least, ours / least)))
-    lines = Console(width=100, color_system=None, record=True)
-    lines.print(table)
-    if args.output:
-        text = "\n".join(line.rstrip() for line in lines.export_text().strip().splitlines())
-        args.output.write_text(text + "\n", encoding="utf-8")
+    publish(args.output, table)
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

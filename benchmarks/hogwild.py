@@ -4,19 +4,15 @@ The model is a wide table of which every sample reads a few rows (``EmbeddingBag
 features. All ways are taken in turns, so that whatever else the machine does meets all. Two processes that share
 nothing are what the machine gives at that moment.
 
-    python benchmarks/hogwild.py --output docs/results
+    python -m benchmarks.hogwild --output docs/results
 """
 
 from __future__ import annotations
 
-import argparse
 import json
-import logging
 import os
-import sys
 import tempfile
 import time
-import warnings
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import timedelta
@@ -24,7 +20,7 @@ from functools import cache, partial
 from pathlib import Path
 from statistics import median
 from textwrap import fill
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
@@ -36,9 +32,12 @@ from torch.multiprocessing.spawn import start_processes
 from torch.nn.functional import binary_cross_entropy_with_logits as logistic_loss
 from torch.utils.data import DataLoader, Dataset
 
+from benchmarks._shared import argument_parser, command, markdown, publish, silence
 from lightning_sgd import HogwildStrategy
 from lightning_sgd._system.processes import START_METHOD
-from lightning_sgd._system.terminal import speak_to_any_terminal
+
+if TYPE_CHECKING:
+    import argparse
 
 NUM_FEATURES, WIDTH, LR = 20, 16, 2.0
 WARM_UP = 5
@@ -265,43 +264,36 @@ def lines(num_rows: int, runs: dict[str, list[Result]]) -> Iterator[list[str]]:
 def as_page(found: dict[int, dict[str, list[Result]]], args: argparse.Namespace) -> str:
     """Write the command, the table and the conditions of the measurement."""
     titles = ["rows", "", "batches/s", "HogwildStrategy / this", "loss at equal samples"]
-    rows = [titles, ["---:", "---", *["---:"] * 3]]
+    rows = [titles]
     rows += [line for num_rows, runs in found.items() for line in lines(num_rows, runs)]
-    table = "\n".join(f"| {' | '.join(cells)} |" for cells in rows)
+    table = markdown(rows)
     conditions = (
         f"Batches of {args.batch_size} samples, each of which reads {NUM_FEATURES} rows of {WIDTH} numbers; "
-        f"{args.num_batches} batches for all processes together (dense gradients: fewer), one thread per process, "
-        f"{os.cpu_count()} cores, torch {torch.__version__}. Speeds are the best of {args.rounds} interleaved rounds, "
+        f"{args.num_batches} batches for all processes together (dense gradients: fewer), one thread per process. "
+        f"Speeds are the best of {args.rounds} interleaved rounds, "
         "losses are medians (in parentheses: vs. one process)."
     )
-    return f"`{' '.join(['python', 'benchmarks/hogwild.py', *sys.argv[1:]])}`\n\n{table}\n\n{fill(conditions, 120)}\n"
+    return f"{command()}\n\n{table}\n\n{fill(conditions, 120)}\n"
 
 
 def main() -> None:
     """Measure, print, keep."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else "")
+    parser = argument_parser(__doc__, output="FOLDER")
     parser.add_argument("--rows", type=int, nargs="+", default=[100_000, 1_000_000])
     parser.add_argument("--batch-size", type=int, default=512)
     parser.add_argument("--num-batches", type=int, default=600)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument(
-        "--output", type=Path, help="folder for hogwild_cpu_<batch size>.md and .json"
-    )
     args = parser.parse_args()
-    logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
-    warnings.simplefilter("ignore")
+    silence()
     tasks = [Task(num_rows, args.batch_size, args.num_batches) for num_rows in args.rows]
     found = {task.num_rows: measure(task, args.rounds) for task in tasks}
-    page = as_page(found, args)
-    print(page)
+    name = f"hogwild_cpu_{args.batch_size}"
+    publish(args.output and args.output / f"{name}.md", as_page(found, args))
     if args.output:
-        name = f"hogwild_cpu_{args.batch_size}"
-        (args.output / f"{name}.md").write_text(page, encoding="utf-8")
         (args.output / f"{name}.json").write_text(
             json.dumps(found, indent=1) + "\n", encoding="utf-8"
         )
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

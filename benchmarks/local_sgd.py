@@ -3,18 +3,14 @@
 All ranks share one machine and its loopback interface, which is the best case for DDP: what the others save is waiting
 and bytes, and loopback has plenty of both. Runs are taken in turns, so that whatever else the machine does meets all.
 
-    python benchmarks/local_sgd.py --output docs/results/local_sgd_cpu.md
+    python -m benchmarks.local_sgd --output docs/results/local_sgd_cpu.md
 """
 
 from __future__ import annotations
 
-import argparse
-import logging
 import os
-import sys
 import tempfile
 import time
-import warnings
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
@@ -22,7 +18,7 @@ from itertools import count
 from pathlib import Path
 from statistics import median
 from textwrap import fill
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
@@ -37,13 +33,16 @@ from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import (
 )
 from torch.utils.data import DataLoader, TensorDataset
 
+from benchmarks._shared import argument_parser, command, markdown, publish, silence
 from lightning_sgd import GossipPGAStrategy, LocalSGDStrategy, OverlapLocalSGDStrategy
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._lightning.signals import SIGTERM_HOOK
 from lightning_sgd._run.protocols import CountsTraffic
 from lightning_sgd._system.processes import START_METHOD
-from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
+
+if TYPE_CHECKING:
+    import argparse
 
 WARM_UP = 10
 SELDOM = 100
@@ -191,7 +190,7 @@ def as_table(runs: Runs, ddp_bytes: float) -> str:
     """Write a Markdown table with one line per candidate."""
     titles = ["strategy", "steps/s", "× DDP", "steps/s, fewer checks", "× DDP, fewer checks"]
     titles += ["ms waited per step", "kB sent per step and rank"]
-    lines = [titles, ["---", *["---:"] * (len(titles) - 1)]]
+    lines = [titles]
     for name in dict.fromkeys(name for name, _ in runs):
         results = runs[name, SELDOM]
         waited, sent = "–", f"≥ {ddp_bytes / 1e3:.1f}"
@@ -199,53 +198,38 @@ def as_table(runs: Runs, ddp_bytes: float) -> str:
             waited = f"{1e3 * median(run['blocked'] for run in results):.2f}"
             sent = f"{results[0]['bytes'] / 1e3:.1f}"
         lines.append([name, *speed(runs, name, 1), *speed(runs, name, SELDOM), waited, sent])
-    return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+    return markdown(lines)
 
 
 def as_page(table: str, args: argparse.Namespace, num_parameters: int) -> str:
     """Write the command, the table and the conditions of the measurement."""
-    command = " ".join(["python benchmarks/local_sgd.py", *sys.argv[1:]])
     ranks = f"{args.num_ranks} ranks of one thread"
     conditions = (
-        f"{num_parameters} parameters, batches of {args.batch_size}, {ranks} on one machine with "
-        f"{os.cpu_count()} cores ({processor()}), torch {torch.__version__}, gloo over loopback. "
+        f"{num_parameters} parameters, batches of {args.batch_size}, {ranks} on one machine, gloo over loopback. "
         f"Medians of {args.rounds} rounds of {args.num_steps} steps, "
         f"ratios to DDP in the same round and column. “Fewer checks”: ranks agree on SIGTERM every {SELDOM} batches, "
         "not every batch as in Lightning (also for DDP). Wait times are from these runs. Bytes of DDP and of "
         "Lightning's post-local SGD, which on a CPU is DDP plus averaging, count gradients only."
     )
-    return f"`{command}`\n\n{table}\n\n{fill(conditions, 120)}\n"
-
-
-def processor() -> str:
-    """Return the name of the processor."""
-    info = Path("/proc/cpuinfo")
-    lines = info.read_text(encoding="utf-8").splitlines() if info.exists() else []
-    names = [line.split(":", 1)[1].strip() for line in lines if line.startswith("model name")]
-    return names[0] if names else "unknown processor"
+    return f"{command()}\n\n{table}\n\n{fill(conditions, 120)}\n"
 
 
 def main() -> None:
     """Measure in turns, and print the page."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else "")
+    parser = argument_parser(__doc__, output="FILE")
     parser.add_argument("--periods", type=int, nargs="+", default=[1, 4, 16])
     parser.add_argument("--width", type=int, default=512)
     parser.add_argument("--batch-size", type=int, default=32)
     parser.add_argument("--num-steps", type=int, default=200)
     parser.add_argument("--num-ranks", type=int, default=2)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--output", type=Path, help="Markdown file for the results")
     args = parser.parse_args()
-    logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
-    warnings.simplefilter("ignore")
+    silence()
     num_parameters = sum(param.numel() for param in MLP(args.width).parameters())
     ddp_bytes, _ = all_reduce_traffic(4 * num_parameters, args.num_ranks)
     page = as_page(as_table(measure_all(args), ddp_bytes), args, num_parameters)
-    print(page)
-    if args.output:
-        args.output.write_text(page, encoding="utf-8")
+    publish(args.output, page)
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

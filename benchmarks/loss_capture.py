@@ -1,7 +1,7 @@
 """Measure the peak memory and step time of capturing per-sample losses, relative to the plain run.
 
 export MALLOC_ARENA_MAX=1 MALLOC_TRIM_THRESHOLD_=1000000000 MALLOC_MMAP_THRESHOLD_=33554432
-python benchmarks/loss_capture.py --output docs/results/loss_capture.md
+python -m benchmarks.loss_capture --output docs/results/loss_capture.md
 
 Without those settings of glibc, page faults change the time of a run with large tensors by up to a third.
 
@@ -11,7 +11,6 @@ median CPU time of a step in runs that take turns; the first two steps check the
 
 from __future__ import annotations
 
-import argparse
 import gc
 import logging
 import time
@@ -19,7 +18,6 @@ import warnings
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from itertools import accumulate
-from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 from threading import Semaphore
@@ -34,8 +32,8 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset
 from transformers import LlamaConfig, LlamaForCausalLM
 
+from benchmarks._shared import argument_parser, publish, table_head
 from lightning_sgd import HardSampleMonitor, PrioritySampling
-from lightning_sgd._system.terminal import speak_to_any_terminal
 
 BATCH_SIZE, LENGTH, WIDTH, NUM_STEPS = 8, 64, 64, 16
 CALLBACKS: dict[str, Callable[[], Callback]] = {
@@ -189,16 +187,15 @@ def peak_bytes(workload: tuple[int, int, str, str], callback: Callback) -> int:
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description="Measure the cost of capturing per-sample losses.")
+    parser = argument_parser(__doc__, output="FILE")
     parser.add_argument("--rounds", type=int, default=3, help="number of runs per callback")
     parser.add_argument("--only", default="", help="a part of the names of the workloads")
-    parser.add_argument("--output", type=Path, help="also write the table there")
     options = parser.parse_args()
     torch.set_num_threads(1)
     warnings.filterwarnings("ignore", message="(?!HardSampleMonitor|PrioritySampling)")
     logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
     names = [f"{name}: memory, step, checked step" for name in list(CALLBACKS)[1:]]
-    lines = [f"| transformer | plain: MB, ms | {' | '.join(names)} |", "|---" * 4 + "|"]
+    lines = [table_head("transformer", "plain: MB, ms", *names)]
     for name, workload in WORKLOADS.items():
         if options.only not in name:
             continue
@@ -213,12 +210,8 @@ def main() -> None:
         lines.append(
             f"| {name} | {peaks[0] / 1e6:.1f}, {1e3 * steps[0]:.0f} | {' | '.join(cells)} |"
         )
-    text = "\n".join(lines) + "\n"
-    print(text)
-    if options.output:
-        options.output.write_text(text, encoding="utf-8")
+    publish(options.output, "\n".join(lines))
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

@@ -1,24 +1,22 @@
 """Time a step of the learning-rate schedulers beside torch's: one table from one run.
 
-python benchmarks/lr_schedulers.py --output docs/results/lr_schedulers_cpu.md
+python -m benchmarks.lr_schedulers --output docs/results/lr_schedulers_cpu.md
 """
 
 from __future__ import annotations
 
-import argparse
 import random
 import statistics
 import time
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 
 import torch
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, LRScheduler
 
+from benchmarks._shared import argument_parser, publish, table_head
 from lightning_sgd import BiasedSGDLR, BiasedSGDProblem, DiminishingLR
-from lightning_sgd._system.terminal import speak_to_any_terminal
 
 BASELINE = "LambdaLR"
 CANDIDATES: dict[str, Callable[[Optimizer], LRScheduler]] = {
@@ -67,13 +65,11 @@ def time_rounds(num_groups: int, num_rounds: int, num_steps: int = 100) -> dict[
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description="Time learning-rate schedulers.")
-    parser.add_argument("--quick", action="store_true", help="run a short smoke test")
-    parser.add_argument("--output", type=Path, help="Markdown file for the table")
+    parser = argument_parser(__doc__, quick="run a short smoke test", output="FILE")
     args = parser.parse_args()
     num_rounds = 3 if args.quick else 100
     random.seed(0)
-    lines = ["| groups | scheduler | µs per step | ratio |", "|---|---|---|---|"]
+    lines = [table_head("groups", "scheduler", "µs per step", "ratio")]
     for num_groups in (1, 10):
         times = time_rounds(num_groups, num_rounds)
         for name, values in times.items():
@@ -82,12 +78,8 @@ def main() -> None:
             )
             median = statistics.median(values)
             lines.append(f"| {num_groups} | {name} | {median:.1f} | {ratio:.2f} |")
-    table = "\n".join(lines)
-    print(table)
-    if args.output:
-        args.output.write_text(table + "\n", encoding="utf-8")
+    publish(args.output, "\n".join(lines))
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

@@ -3,16 +3,13 @@
 The time inside a monitor's hooks is summed up and divided by the time of the whole fit; the looks before the first and
 after the last step are counted too.
 
-    python benchmarks/monitors.py
+    python -m benchmarks.monitors
 """
 
 from __future__ import annotations
 
-import argparse
 import json
-import logging
 import time
-import warnings
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from itertools import pairwise
@@ -21,10 +18,10 @@ from typing import Any
 
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer, seed_everything
-from rich.console import Console
 from rich.table import Table
 from torch.utils.data import DataLoader, TensorDataset
 
+from benchmarks._shared import argument_parser, publish, silence
 from lightning_sgd import (
     CriticalBatchSizeMonitor,
     DigitsClassifier,
@@ -37,7 +34,6 @@ from lightning_sgd import (
     TailIndexMonitor,
     TangentKernelMonitor,
 )
-from lightning_sgd._system.terminal import speak_to_any_terminal
 
 HOOKS = (
     "on_fit_start",
@@ -173,13 +169,11 @@ def timed(function: Callable[..., None], spent: list[float]) -> Callable[..., No
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser = argument_parser(__doc__, quick="a few steps only (smoke test)")
     parser.add_argument("--json", type=Path, help="also write the results here")
-    parser.add_argument("--quick", action="store_true", help="a few steps only (smoke test)")
     arguments = parser.parse_args()
     torch.set_num_threads(1)
-    warnings.simplefilter("ignore")
-    logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
+    silence()
     results = []
     for name in MONITORS:
         seed_everything(0, verbose=False)
@@ -198,7 +192,7 @@ def main() -> None:
             f"{r.milliseconds_per_look:.1f}",
         )
         table.add_row(r.job, r.monitor, *times, f"{r.share:.2%}")
-    Console(width=100).print(table)
+    publish(None, table)
     if arguments.json:
         arguments.json.write_text(
             json.dumps([asdict(r) for r in results], indent=2) + "\n", encoding="utf-8"
@@ -206,5 +200,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

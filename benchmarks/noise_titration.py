@@ -5,26 +5,22 @@ that turns all images into that class. A class for which a far smaller mask does
 methods get the same network, trained with a hidden trigger. An evaluation is one image in one forward or one backward
 pass.
 
-    python benchmarks/noise_titration.py --output docs/results/noise_titration_cpu.md
+    python -m benchmarks.noise_titration --output docs/results/noise_titration_cpu.md
 """
 
 from __future__ import annotations
 
-import argparse
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
 import torch
-from rich.box import MARKDOWN
-from rich.console import Console
 from rich.table import Table
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
+from benchmarks._shared import argument_parser, publish
 from lightning_sgd import DigitsClassifier, PatchTrigger, noise_probes, titration_curve
-from lightning_sgd._system.terminal import speak_to_any_terminal
 
 TARGET = 3
 NUM_CLASSES = 10
@@ -99,8 +95,7 @@ def search_triggers(net: nn.Module, images: Tensor) -> Tensor:
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--output", type=Path, metavar="FILE", help="save the table as Markdown")
+    parser = argument_parser(__doc__, output="FILE")
     args = parser.parse_args()
     from sklearn import datasets
 
@@ -140,17 +135,13 @@ def main() -> None:
         ),
     ]
     cost = relative_cost(larger, torch.randn(16, 3, 32, 32))
-    lines = Console(width=140, color_system=None, record=True)
-    lines.print(table(results))
-    if args.output:
-        text = "\n".join(line.rstrip() for line in lines.export_text().strip().splitlines())
-        args.output.write_text(text + "\n", encoding="utf-8")
+    publish(args.output, table(results))
     print(f"A curve takes {cost:.2f} times as long as its forward passes alone.")
 
 
 def table(results: Sequence[Result]) -> Table:
     """Set the methods beside each other."""
-    made = Table("method", box=MARKDOWN)
+    made = Table("method")
     for heading in ("evaluations", "seconds", "detected class", "evidence"):
         made.add_column(heading, justify="right")
     for one in results:
@@ -160,5 +151,4 @@ def table(results: Sequence[Result]) -> Table:
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

@@ -3,16 +3,14 @@
 Every round times one step of every candidate, in random order, on the same parameters and the same fresh
 gradients; ratios are taken within a round, so that the drift of a shared machine cancels in their median.
 
-    python benchmarks/optimizers.py
-    python benchmarks/optimizers.py --method novograd
-    python benchmarks/optimizers.py --device cuda --sizes 25e6x2000 --json optimizers_cuda.json
+    python -m benchmarks.optimizers
+    python -m benchmarks.optimizers --method novograd
+    python -m benchmarks.optimizers --device cuda --sizes 25e6x2000 --json optimizers_cuda.json
 """
 
 from __future__ import annotations
 
-import argparse
 import json
-import platform
 import random
 import statistics
 import sys
@@ -25,19 +23,18 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
-from rich.box import MARKDOWN, SIMPLE_HEAD
-from rich.console import Console
 from rich.table import Table
 from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.swa_utils import AveragedModel
 from torch.utils._pytree import tree_leaves
 
+from benchmarks._shared import argument_parser, command, machine, publish
 from lightning_sgd import MLBFGS, TRSGD, MaSS, NovoGrad, SignProx, TRAdam
-from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.functional.optim.averaging import AverageKind, IterateAverage
 
 if TYPE_CHECKING:
+    import argparse
     from types import ModuleType
 
 SIZES = ("1e6x8", "1e6x500", "25e6x8", "25e6x2000")
@@ -373,7 +370,7 @@ def as_table(results: list[Result]) -> Table:
         "state bytes",
         "temporary MiB",
     )
-    table = Table(box=SIMPLE_HEAD)
+    table = Table()
     for header in headers[:-1] if on_cpu else headers:
         table.add_column(header, justify="left" if header == "optimizer" else "right", no_wrap=True)
     for result in results:
@@ -387,45 +384,21 @@ def as_table(results: list[Result]) -> Table:
             f"{result.state_bytes:.2f}",
         )
         extra = () if on_cpu else (f"{result.temporary_mib:.1f}",)
-        table.add_row(*row, *extra, end_section=result.name == results[-1].name)
+        table.add_row(*row, *extra)
     return table
 
 
-def describe(method: str, device: torch.device) -> str:
-    """The machine and the settings behind the numbers."""
-    if device.type == "cuda":
-        where = torch.cuda.get_device_name(device)
-    else:
-        where = f"{cpu_name()}, threads: {torch.get_num_threads()}"
+def describe(method: str) -> str:
+    """Describe the settings behind the numbers."""
     return (
-        f"{where}, torch {torch.__version__}, float32. Medians; ratio to “{BASELINES[method]}” in the same round; "
+        f"Threads: {torch.get_num_threads()}, float32. Medians; ratio to “{BASELINES[method]}” in the same round; "
         "optimizer state in bytes per parameter."
     )
 
 
-def cpu_name() -> str:
-    """What the machine calls its processor."""
-    info = Path("/proc/cpuinfo")
-    lines = info.read_text(encoding="utf-8").splitlines() if info.exists() else []
-    names = [line.split(":", 1)[1].strip() for line in lines if line.startswith("model name")]
-    return names[0] if names else platform.processor() or platform.machine()
-
-
-def write_markdown(path: Path, table: Table, description: str) -> None:
-    """Write the table as a fragment that documentation can include."""
-    table.box = MARKDOWN
-    for row in table.rows:
-        row.end_section = False
-    console = Console(width=160)
-    with console.capture() as lines:
-        console.print(table)
-    command = " ".join(["python benchmarks/optimizers.py", *sys.argv[1:]])
-    path.write_text(f"`{command}`\n\n{lines.get().strip()}\n\n{description}\n", encoding="utf-8")
-
-
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     """Read the command line."""
-    parser = argparse.ArgumentParser(description="Time optimizer steps against baselines.")
+    parser = argument_parser(__doc__, quick="run a short smoke test")
     parser.add_argument(
         "--method", choices=BASELINES, default="mass", help="method to benchmark (default: mass)"
     )
@@ -440,7 +413,6 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--threads", type=int, default=1, help="CPU threads (default: 1)")
     parser.add_argument("--json", type=Path, metavar="PATH", help="also write the numbers there")
     parser.add_argument("--markdown", type=Path, metavar="PATH", help="also write the table there")
-    parser.add_argument("--quick", action="store_true", help="run a short smoke test")
     return parser.parse_args(arguments)
 
 
@@ -455,18 +427,17 @@ def main(arguments: Sequence[str] | None = None) -> None:
         seconds = 0.2 if options.quick else options.seconds
         clock = time.thread_time if options.cpu_time else time.perf_counter
         results += compare(options.method, parameters, tensors, options.device, seconds, clock)
-    table, description = as_table(results), describe(options.method, options.device)
+    table, description = as_table(results), describe(options.method)
     if options.cpu_time:
         description += " Thread CPU time, measured under load."
-    Console().print(table)
-    print(description)
+    publish(options.markdown, command(), table, description, device=options.device)
     if options.json:
-        record = {"on": description, "results": [asdict(result) for result in results]}
+        record = {
+            "on": f"{description} {machine(options.device)}",
+            "results": [asdict(result) for result in results],
+        }
         options.json.write_text(json.dumps(record, indent=1) + "\n", encoding="utf-8")
-    if options.markdown:
-        write_markdown(options.markdown, table, description)
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

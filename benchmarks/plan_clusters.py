@@ -1,19 +1,17 @@
 """Tabulate what `lightning-sgd plan` recommends for 1B and 7B parameters on 8 to 512 GPUs. Nothing is measured.
 
-python benchmarks/plan_clusters.py --output docs/results/plan_clusters.md
+python -m benchmarks.plan_clusters --output docs/results/plan_clusters.md
 """
 
 from __future__ import annotations
 
-import argparse
-from pathlib import Path
 from textwrap import fill
 
 from rich.filesize import decimal
 
+from benchmarks._shared import argument_parser, markdown
 from lightning_sgd._planning.plans import Training, choose_plan
 from lightning_sgd._planning.round_costs import MAX_REPLICAS
-from lightning_sgd._system.terminal import speak_to_any_terminal
 
 GPUS_PER_NODE, GPU_MEMORY, FLOPS = 8, 80e9, 150e12
 BANDWIDTH, INTRA_NODE_BANDWIDTH = 10e9, 1600e9
@@ -58,7 +56,7 @@ def row(parameters: float, ranks: int) -> list[str]:
 def page() -> str:
     """Write the table and its assumptions."""
     rows = [row(parameters, ranks) for parameters in (1e9, 7e9) for ranks in (8, 16, 64, 128, 512)]
-    lines = [TITLES, ["---"] * len(TITLES), *rows]
+    lines = [TITLES, *rows]
     assumptions = (
         f"**A model, not a measurement.** It assumes nodes of {GPUS_PER_NODE} GPUs with {GPU_MEMORY / 1e9:g} GB each, "
         f"{BANDWIDTH / 1e9:g} Gbit/s per node, {INTRA_NODE_BANDWIDTH / 1e9:g} Gbit/s per GPU inside a node, NCCL, "
@@ -67,14 +65,13 @@ def page() -> str:
         "state are float32; activations are not counted. The averaging strategies use `ranks_per_replica: node` and "
         "`lr_compensation`, and overlap uses `delayed_average`. The loss is that of a far smaller model."
     )
-    table = "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+    table = markdown(lines)
     return f"{fill(assumptions, 120)}\n\n{table}\n"
 
 
 def main() -> None:
     """Print the page."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else "")
-    parser.add_argument("--output", type=Path, help="Markdown file for the table")
+    parser = argument_parser(__doc__, output="FILE")
     output, text = parser.parse_args().output, page()
     print(text)
     if output:
@@ -82,5 +79,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

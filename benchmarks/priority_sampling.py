@@ -1,6 +1,6 @@
 """Benchmark priority sampling: sampling and update times, overhead per step, and scaling with the number of ranks.
 
-    python benchmarks/priority_sampling.py
+    python -m benchmarks.priority_sampling
 
 Times are CPU times of one thread. The first table draws batches of 256 with weights that change between draws, which
 is what priorities need; peers that freeze their weights are built anew. The second trains the CNN of the demo with and
@@ -10,17 +10,14 @@ all-gather and update on several processes of this machine.
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import gc
 import io
 import json
-import logging
 import os
 import sys
 import tempfile
 import time
-import warnings
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -33,12 +30,11 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from lightning.pytorch import Callback, Trainer, seed_everything
-from rich.box import MARKDOWN
-from rich.console import Console
 from rich.table import Table
 from torch.multiprocessing.spawn import start_processes
 from torch.utils.data import WeightedRandomSampler
 
+from benchmarks._shared import argument_parser, publish, silence
 from lightning_sgd import (
     DigitsClassifier,
     DigitsDataModule,
@@ -48,7 +44,6 @@ from lightning_sgd import (
     SumTree,
 )
 from lightning_sgd._system.processes import START_METHOD
-from lightning_sgd._system.terminal import speak_to_any_terminal
 
 BATCH = 256
 STEPS_PER_TURN = 4
@@ -306,28 +301,14 @@ def table_of(results: list[Result]) -> Table:
     return table
 
 
-def save_table(path: Path, table: Table) -> None:
-    """Write the table as a fragment that documentation can include."""
-    table.box = MARKDOWN
-    console = Console(width=120)
-    with console.capture() as lines:
-        console.print(table)
-    path.write_text(
-        "\n".join(map(str.rstrip, lines.get().strip().splitlines())) + "\n", encoding="utf-8"
-    )
-
-
 def main() -> None:
     """Measure, print, and keep the tables."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser = argument_parser(__doc__, output="FOLDER", quick="small sizes only (smoke test)")
     parts = ("draws", "step", "ranks")
     parser.add_argument("--parts", nargs="+", choices=parts, default=parts, help="what to measure")
-    parser.add_argument("--output", type=Path, metavar="DIR", help="also write the tables here")
-    parser.add_argument("--quick", action="store_true", help="small sizes only (smoke test)")
     options = parser.parse_args()
     torch.set_num_threads(1)
-    warnings.simplefilter("ignore")
-    logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
+    silence()
     sizes = (10**4,) if options.quick else (10**5, 10**6, 10**7)
     stems = {"draws": "cpu", "step": "step", "ranks": "ranks"}
     for part in options.parts:
@@ -338,13 +319,10 @@ def main() -> None:
                 table = overheads(options.quick)
         else:
             table = by_ranks(options.quick)
-        Console(width=110).print(table)
-        if options.output:
-            save_table(options.output / f"priority_sampling_{stems[part]}.md", table)
+        publish(options.output and options.output / f"priority_sampling_{stems[part]}.md", table)
     network = f"{1e6 * LATENCY:.0f} µs and {BANDWIDTH / 1e9:.0f} GB/s"
     print(f"* extrapolated, not measured: a ring with {network} per message")
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

@@ -1,6 +1,6 @@
 """Find where PrioritySampling pays: final accuracy of complete runs of several lengths, on five workloads.
 
-    python benchmarks/priority_workloads.py --output docs/results
+    python -m benchmarks.priority_workloads --output docs/results
 
 Shuffling trains for three lengths on parts of Fashion-MNIST, the other samplers for the shortest. Each run has its own
 warm-up and cosine schedule. The learning rate is tuned for each sampler and length on validation data with seed 0, by
@@ -10,12 +10,9 @@ interleaved runs, as CPU time of one thread. Finished runs are kept in `--runs`,
 
 from __future__ import annotations
 
-import argparse
 import json
-import logging
 import math
 import time
-import warnings
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
@@ -29,8 +26,8 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset, WeightedRandomSampler
 
+from benchmarks._shared import argument_parser, publish, silence
 from lightning_sgd import PrioritySampling
-from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.study.idx import DEBIAN_FOLDER, read_split
 from lightning_sgd.study.models import CNN, Classifier, WarmupCosine
 from lightning_sgd.study.summary import as_markdown, first_reached
@@ -293,17 +290,14 @@ def compare(runs: Runs) -> Iterator[list[str]]:
 
 def main() -> None:
     """Run the workloads, and print the table."""
-    speak_to_any_terminal()
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argument_parser(__doc__, output="FOLDER")
     parser.add_argument("--data", default=DEBIAN_FOLDER, help="folder of Fashion-MNIST")
     parser.add_argument("--only", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
     parser.add_argument("--runs", type=Path, default=Path("runs/priority_workloads.jsonl"))
-    parser.add_argument("--output", type=Path, help="folder for the table")
     options = parser.parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
-    warnings.simplefilter("ignore")
-    logging.disable(logging.INFO)
+    silence()
     options.runs.parent.mkdir(parents=True, exist_ok=True)
     (images, labels), test = (
         (pixels.unsqueeze(1) / 255, classes)
@@ -316,8 +310,7 @@ def main() -> None:
         rows = list(compare(Runs(name, WORKLOADS[name](pool, val, test), options.runs)))
         print(as_markdown([table[0], *rows]), flush=True)
         table += rows
-    if options.output is not None:
-        (options.output / "priority_workloads.md").write_text(as_markdown(table), encoding="utf-8")
+    publish(options.output and options.output / "priority_workloads.md", as_markdown(table))
 
 
 if __name__ == "__main__":

@@ -3,8 +3,8 @@
 Every round times each candidate once, in random order, on the same random weights; ratios are taken within a round, so
 that the drift of a shared machine cancels in their median.
 
-    python benchmarks/rank.py
-    python benchmarks/rank.py --quick --json rank.json
+    python -m benchmarks.rank
+    python -m benchmarks.rank --quick --json rank.json
 
 The row of the default cadence is what a user pays: the mean over the first 100 measurements of ``RankMonitor`` with its
 default settings, some of them full looks and the others cheap, by its own schedule and the median times of these two
@@ -18,12 +18,10 @@ paper; of linear layers it computes the same.
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import io
 import json
 import logging
-import platform
 import random
 import statistics
 import time
@@ -32,17 +30,19 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from operator import truediv
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import torch
-from rich.box import SIMPLE_HEAD
-from rich.console import Console
 from rich.table import Table
 from torch import nn
 
+from benchmarks._shared import argument_parser, machine, publish
 from lightning_sgd import RankMonitor
-from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.functional.spectra.spectral_stats import spectral_stats_of
 from lightning_sgd.functional.spectra.weight_matrices import find_weight_matrices
+
+if TYPE_CHECKING:
+    import argparse
 
 BASELINE = "svdvals, layer by layer"
 PEER = "WeightWatcher.analyze"
@@ -198,12 +198,12 @@ def median_ratio(others: Sequence[float], own: Sequence[float]) -> float:
 
 def as_table(results: Sequence[Result]) -> Table:
     """The results, one line each."""
-    table = Table(box=SIMPLE_HEAD)
+    table = Table()
     table.add_column("network", no_wrap=True)
     table.add_column("method", no_wrap=True)
     for header in ("ms", "× svdvals", "× peer"):
         table.add_column(header, justify="right", no_wrap=True)
-    for result, after in zip(results, [*results[1:], None], strict=True):
+    for result in results:
         peer = result.faster_than_peer
         table.add_row(
             f"{result.network}, {result.matrices}",
@@ -213,18 +213,15 @@ def as_table(results: Sequence[Result]) -> Table:
             f"{result.milliseconds:.1f}",
             f"{result.faster_than_baseline:.1f}",
             "" if peer is None else f"{peer:.1f}",
-            end_section=after is None or after.network != result.network,
         )
     return table
 
 
-def describe(device: torch.device, epoch_seconds: float) -> str:
-    """The machine and the settings behind the numbers."""
-    where = f"{platform.machine()} CPU, threads: {torch.get_num_threads()}"
-    if device.type == "cuda":
-        where = torch.cuda.get_device_name(device)
+def describe(epoch_seconds: float) -> str:
+    """Describe the settings behind the numbers."""
     return (
-        f"{where}, torch {torch.__version__}, float32 weights. Medians; how many times faster than “{BASELINE}” and "
+        f"Threads: {torch.get_num_threads()}, float32 weights. Medians; "
+        f"how many times faster than “{BASELINE}” and "
         f"than “{PEER}” in the same round. The latter takes smaller matrices for convolutions, and fits a power law to "
         f"each spectrum. “{CADENCE}” is the mean over the first 100 measurements of RankMonitor() where an epoch takes "
         f"{epoch_seconds:g} s."
@@ -233,7 +230,7 @@ def describe(device: torch.device, epoch_seconds: float) -> str:
 
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     """Read the command line."""
-    parser = argparse.ArgumentParser(description="Time weight rank estimation against baselines.")
+    parser = argument_parser(__doc__, quick="only the first six layers of each, one round")
     parser.add_argument("--device", default="cpu", type=torch.device, help="cpu (default) or cuda")
     parser.add_argument("--networks", nargs="+", default=list(NETWORKS), choices=list(NETWORKS))
     parser.add_argument("--seconds", type=float, default=30, help="time per network (default: 30)")
@@ -245,9 +242,6 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     )
     parser.add_argument("--threads", type=int, default=1, help="CPU threads (default: 1)")
     parser.add_argument("--json", type=Path, metavar="PATH", help="also write the numbers there")
-    parser.add_argument(
-        "--quick", action="store_true", help="only the first six layers of each, one round"
-    )
     return parser.parse_args(arguments)
 
 
@@ -263,14 +257,15 @@ def main(arguments: Sequence[str] | None = None) -> None:
         module = network[:6] if options.quick else network
         seconds = 0 if options.quick else options.seconds
         results += compare(name, module, seconds, options.epoch_seconds)
-    description = describe(options.device, options.epoch_seconds)
-    Console(width=100).print(as_table(results))
-    print(description)
+    description = describe(options.epoch_seconds)
+    publish(None, as_table(results), description, device=options.device)
     if options.json:
-        record = {"on": description, "results": [asdict(result) for result in results]}
+        record = {
+            "on": f"{description} {machine(options.device)}",
+            "results": [asdict(result) for result in results],
+        }
         options.json.write_text(json.dumps(record, indent=1) + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

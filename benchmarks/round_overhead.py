@@ -1,11 +1,9 @@
 """Time what a step and an exchange cost however small the model is, on two ranks over loopback.
 
-python benchmarks/round_overhead.py
+python -m benchmarks.round_overhead
 """
 
-import logging
 import time
-import warnings
 from typing import Any
 
 from lightning.pytorch import Callback, LightningModule, Trainer
@@ -13,6 +11,7 @@ from lightning.pytorch.demos.boring_classes import BoringModel
 from lightning.pytorch.strategies import DDPStrategy
 from torch import tensor
 
+from benchmarks._shared import silence
 from lightning_sgd import LocalSGDStrategy, OverlapLocalSGDStrategy
 from lightning_sgd._system.processes import START_METHOD
 from lightning_sgd._system.terminal import speak_to_any_terminal
@@ -51,8 +50,7 @@ def step_time(kind: Any, **settings: Any) -> float:
 
 def main() -> None:
     """Print the time per step beside DDP's, and what an exchange in every step adds to a run without any."""
-    logging.disable(logging.WARNING)
-    warnings.simplefilter("ignore")
+    silence()
     alone = step_time(LocalSGDStrategy, period=None)
     ddp = step_time(DDPStrategy)
     for period in 4, NUM_STEPS:

@@ -2,18 +2,14 @@
 
 All ranks share one machine and its loopback interface. Runs are taken in turns, so that other load meets all of them.
 
-    python benchmarks/sharded_step.py --output docs/results/sharded_step_cpu.md
+    python -m benchmarks.sharded_step --output docs/results/sharded_step_cpu.md
 """
 
 from __future__ import annotations
 
-import argparse
-import logging
 import os
-import sys
 import tempfile
 import time
-import warnings
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
@@ -33,9 +29,9 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, TensorDataset
 
+from benchmarks._shared import argument_parser, command, markdown, publish, silence
 from lightning_sgd import MLBFGS, ShardedStepStrategy
 from lightning_sgd._system.processes import START_METHOD
-from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic, broadcast_traffic
 
 WARM_UP = 5
@@ -148,7 +144,7 @@ def as_table(runs: dict[Line, list[dict[str, float]]], num_bytes: int) -> str:
     """Write a Markdown table with one line per training."""
     titles = ["optimizer", "ranks", "strategy", "state per rank, MB", "MB sent per step and rank"]
     titles += ["ms per step", "× DDP"]
-    lines = [titles, ["---", "---:", "---", *["---:"] * 4]]
+    lines = [titles]
     for line, results in runs.items():
         sent, _ = all_reduce_traffic(num_bytes, line.num_ranks)
         if "Zero" in line.strategy:
@@ -161,20 +157,18 @@ def as_table(runs: dict[Line, list[dict[str, float]]], num_bytes: int) -> str:
         cells = [line.optimizer, str(line.num_ranks), line.strategy]
         cells += [f"{results[0]['state'] / 1e6:.2f}", f"{sent / 1e6:.2f}"]
         lines.append([*cells, f"{milliseconds:.1f}", f"{median(ratios):.2f}"])
-    return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+    return markdown(lines)
 
 
 def main() -> None:
     """Measure in turns, and print the page."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else "")
+    parser = argument_parser(__doc__, output="FILE")
     parser.add_argument("--width", type=int, default=500)
     parser.add_argument("--num-steps", type=int, default=30)
     parser.add_argument("--num-ranks", type=int, nargs="+", default=[1, 2, 4])
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--output", type=Path, help="Markdown file for the results")
     args = parser.parse_args()
-    logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
-    warnings.simplefilter("ignore")
+    silence()
     runs: dict[Line, list[dict[str, float]]] = {
         Line(optimizer, strategy, num_ranks): []
         for optimizer in OPTIMIZERS
@@ -185,22 +179,14 @@ def main() -> None:
         for line, results in runs.items():
             results.append(measure(line, args.width, args.num_steps))
     num_parameters = sum(p.numel() for p in MLP(args.width, torch.optim.SGD).parameters())
-    machine = (
-        f"one machine with {os.cpu_count()} cores, torch {torch.__version__}, gloo over loopback"
-    )
     conditions = (
-        f"{num_parameters} parameters, batches of 32 per rank, ranks of one thread on {machine}. Medians of "
+        f"{num_parameters} parameters, batches of 32 per rank, ranks of one thread, gloo over loopback. Medians of "
         f"{args.rounds} rounds of {args.num_steps} steps, ratios to DDP in the same round. State size is for the "
         "rank with the largest one. Bytes of the sharded step are counted; those of DDP are a ring all-reduce of the "
         "gradients, to which ZeroRedundancyOptimizer adds a broadcast of the parameters."
     )
-    command = " ".join(["python benchmarks/sharded_step.py", *sys.argv[1:]])
-    page = f"`{command}`\n\n{as_table(runs, 4 * num_parameters)}\n\n{fill(conditions, 120)}\n"
-    print(page)
-    if args.output:
-        args.output.write_text(page, encoding="utf-8")
+    publish(args.output, command(), as_table(runs, 4 * num_parameters), fill(conditions, 120))
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

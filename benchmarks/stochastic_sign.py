@@ -1,7 +1,7 @@
 """Time sign majority votes: counting on one core, and a full exchange against gloo's all-reduce.
 
-python benchmarks/stochastic_sign.py
-python benchmarks/stochastic_sign.py --num-ranks 8 --num-parameters 10000000
+python -m benchmarks.stochastic_sign
+python -m benchmarks.stochastic_sign --num-ranks 8 --num-parameters 10000000
 sudo python -m benchmarks.stochastic_sign --rate 200mbit
 """
 
@@ -22,17 +22,16 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 import torch
 import torch.distributed as dist
-from rich.box import MARKDOWN
-from rich.console import Console
 from rich.table import Table
 from torch import Tensor
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.multiprocessing.spawn import start_processes
 from torch.nn.parallel import DistributedDataParallel
 
+from benchmarks._shared import argument_parser, command, publish
+from benchmarks.netlab.launch import run_module
 from lightning_sgd import StoSign, majority_vote, pack_signs
 from lightning_sgd._system.processes import START_METHOD
-from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.functional.distributed.sign_votes import unpack_signs
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
@@ -174,11 +173,10 @@ def work(rank: int, args: argparse.Namespace, folder: Path, meet: str) -> None:
 
 def main() -> None:
     """Time everything and print the tables."""
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argument_parser(__doc__, output="FILE")
     parser.add_argument("--num-ranks", type=int, default=4)
     parser.add_argument("--num-parameters", type=int, default=1_000_000)
     parser.add_argument("--rounds", type=int, default=15)
-    parser.add_argument("--output", type=Path, help="Markdown file for the tables")
     parser.add_argument("--rate", help="simulate links of this bandwidth, e.g. 200mbit")
     parser.add_argument("--worker", nargs=3, help=argparse.SUPPRESS)
     args = parser.parse_args()
@@ -187,7 +185,7 @@ def main() -> None:
         rank, meet, folder = args.worker
         work(int(rank), args, Path(folder), meet)
         return
-    alone = Table(box=MARKDOWN)
+    alone = Table()
     alone.add_column("on one core")
     alone.add_column("ms per million coordinates", justify="right")
     for name, milliseconds in cpu_times(on_one_core(args.num_parameters), args.rounds).items():
@@ -195,33 +193,25 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         if args.rate:
-            # Only here: a script that is started by its path does not find its neighbours.
-            from benchmarks.netlab.launch import run_module
-
             run_module("benchmarks.stochastic_sign", args.num_ranks, args.rate, folder)
         else:
             given = (args, folder, f"file://{folder}/meet")
             start_processes(work, args=given, nprocs=args.num_ranks, start_method=START_METHOD)
         found, num_bytes = torch.load(folder / "found")
-    together = Table(box=MARKDOWN)
+    together = Table()
     together.add_column("one gradient")
     for heading in ("ms", "speedup over all-reduce", "kB sent per rank"):
         together.add_column(heading, justify="right")
     plain = next(iter(found.values()))
     for (name, taken), sent in zip(found.items(), num_bytes, strict=True):
         together.add_row(name, f"{taken:.1f}", f"{plain / taken:.2f}", f"{sent / 1e3:.1f}")
-    console = Console(width=120, record=True)
-    console.print(together if args.rate else alone, *(() if args.rate else (together,)))
     link = f"virtual Ethernet of {args.rate}" if args.rate else "loopback"
-    print(
+    conditions = (
         f"{args.num_parameters} parameters, {args.num_ranks} ranks of one thread on one machine, gloo over {link}; "
-        f"medians of {args.rounds} rounds, CPU time in the first table, elapsed time in the second."
+        f"medians of {args.rounds} rounds, CPU time on one core, and elapsed time for a gradient."
     )
-    if args.output:
-        lines = map(str.rstrip, console.export_text().splitlines())  # rich pads every line
-        args.output.write_text("\n".join(lines).strip() + "\n", encoding="utf-8")
+    publish(args.output, command(), *([] if args.rate else [alone]), together, conditions)
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

@@ -1,18 +1,15 @@
 """Count the kernel launches and the memory traffic that each strategy adds to a step, on a simulated CUDA device.
 
-python benchmarks/strategy_kernels.py --output docs/results/strategy_kernels.md
+python -m benchmarks.strategy_kernels --output docs/results/strategy_kernels.md
 """
 
 from __future__ import annotations
 
-import argparse
-import logging
 import os
 import statistics
 import sys
 import tempfile
 import time
-import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -38,7 +35,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 import lightning_sgd as sgd
-from lightning_sgd._system.terminal import speak_to_any_terminal
+from benchmarks._shared import argument_parser, command, publish, silence, table_head
 from lightning_sgd._tensors import devices
 from lightning_sgd.functional.distributed import lr_compensation, quantization
 from lightning_sgd.strategies._averaging.rounds import Round, RoundSettings
@@ -330,15 +327,18 @@ def seconds_of(function: Callable[[], object]) -> float:
 
 def main() -> None:
     """Count, and print the page."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else "")
+    parser = argument_parser(__doc__, output="FILE")
     parser.add_argument("--num-ranks", type=int, default=2)
-    parser.add_argument("--output", type=Path, help="Markdown file for the results")
     args = parser.parse_args()
-    logging.disable(logging.WARNING)
-    warnings.simplefilter("ignore")
+    silence()
     rows = [
-        "| strategy | launches | model sizes moved | model sizes moved on the host | peak memory, model sizes |",
-        "| --- |" + " ---: |" * 4,
+        table_head(
+            "strategy",
+            "launches",
+            "model sizes moved",
+            "model sizes moved on the host",
+            "peak memory, model sizes",
+        )
     ]
     for name, setting in SETTINGS.items():
         launches, on_device, on_host, peak = count(setting, args.num_ranks)
@@ -359,19 +359,12 @@ def main() -> None:
     )
     timed = (
         f"Timed on one CPU thread, without a network: an int4 round of {num_weights / 1e6:.0f}M weights on 2 ranks "
-        f"takes {1e3 * ours:.0f} ms, {ours / addition:.0f} times as long as `x.add_(y)` of that size (median of 7, "
-        f"torch {torch.__version__}). An int2 round takes {int2:.2f} times as long as that, and an int1 round "
+        f"takes {1e3 * ours:.0f} ms, {ours / addition:.0f} times as long as `x.add_(y)` of that size (median of 7). "
+        f"An int2 round takes {int2:.2f} times as long as that, and an int1 round "
         f"{int1:.2f} times."
     )
-    command = " ".join(["python benchmarks/strategy_kernels.py", *sys.argv[1:]])
-    page = "\n".join(
-        [f"`{command}`", "", *rows, "", fill(conditions, 120), "", fill(timed, 120), ""]
-    )
-    print(page)
-    if args.output:
-        args.output.write_text(page, encoding="utf-8")
+    publish(args.output, command(), "\n".join(rows), fill(conditions, 120), fill(timed, 120))
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

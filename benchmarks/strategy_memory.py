@@ -1,20 +1,17 @@
 """Measure the peak memory of rank 0 in training and in saving one file, beside DDP. Requires Linux and glibc.
 
-python benchmarks/strategy_memory.py --output docs/results/strategy_memory.md
+python -m benchmarks.strategy_memory --output docs/results/strategy_memory.md
 """
 
 from __future__ import annotations
 
-import argparse
 import ctypes
 import gc
-import logging
 import multiprocessing
 import os
 import sys
 import tempfile
 import time
-import warnings
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -37,6 +34,7 @@ from lightning.pytorch.strategies import DDPStrategy
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
+from benchmarks._shared import argument_parser, command, publish, silence, table_head
 from lightning_sgd import (
     ByzantineStrategy,
     GossipPGAStrategy,
@@ -44,7 +42,6 @@ from lightning_sgd import (
     OverlapLocalSGDStrategy,
 )
 from lightning_sgd._system.processes import START_METHOD
-from lightning_sgd._system.terminal import speak_to_any_terminal
 
 DEPTH, PERIOD, NUM_STEPS = 12, 2, 5
 STRATEGIES: dict[str, Callable[[], Any]] = {
@@ -182,23 +179,19 @@ def measure(
 
 def main() -> None:
     """Measure, and print the page."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else "")
+    parser = argument_parser(__doc__, output="FILE")
     parser.add_argument("--width", type=int, default=1024)
     parser.add_argument("--num-ranks", type=int, default=4)
     parser.add_argument("--saving-ranks", type=int, nargs="+", default=[2, 8])
-    parser.add_argument("--output", type=Path, help="Markdown file for the results")
     args = parser.parse_args()
-    logging.disable(logging.WARNING)
-    warnings.simplefilter("ignore")
+    silence()
     # Freed tensors then return to the system, and cannot hide later allocations.
     ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 2**16)
     gc.freeze()  # or every rank's collections would copy the pages of the imported modules
     run = partial(measure, width=args.width)
-    saves = " | ".join(f"saving, {n} ranks" for n in args.saving_ranks)
-    rows = [
-        f"| strategy | training | above DDP | above DDP, no validation | {saves} | time to save |",
-        "| --- |" + " ---: |" * (4 + len(args.saving_ranks)),
-    ]
+    saves = [f"saving, {n} ranks" for n in args.saving_ranks]
+    titles = "strategy", "training", "above DDP", "above DDP, no validation"
+    rows = [table_head(*titles, *saves, "time to save")]
     ddp: list[Peaks] = []
     for name in STRATEGIES:
         peaks = [run(name, args.num_ranks, validates=each) for each in (True, False)]
@@ -214,16 +207,11 @@ def main() -> None:
         f"layers, with fused AdamW, on {args.num_ranks} gloo ranks unless noted. Weights, gradients and moments take 4 "
         "copies, and DDP's buckets 1. Runs end between two rounds. *Saving* is the peak above that of training, polled "
         "every millisecond, of three single-file checkpoints: between two rounds, in validation and after `fit`. Its "
-        f"time, on {args.saving_ranks[-1]} ranks and {os.cpu_count()} cores, is a multiple of DDP's, whose file holds "
-        f"one replica. FSDP2 shards over 2 ranks. One run each, on CPUs with torch {torch.__version__}."
+        f"time, on {args.saving_ranks[-1]} ranks, is a multiple of DDP's, whose file holds "
+        f"one replica. FSDP2 shards over 2 ranks. One run each."
     )
-    command = " ".join(["python benchmarks/strategy_memory.py", *sys.argv[1:]])
-    page = "\n".join([f"`{command}`", "", *rows, "", fill(conditions, 120), ""])
-    print(page)
-    if args.output:
-        args.output.write_text(page, encoding="utf-8")
+    publish(args.output, command(), "\n".join(rows), fill(conditions, 120))
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

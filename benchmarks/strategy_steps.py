@@ -1,22 +1,17 @@
 """Time the strategies beside DDP, on two CPU ranks over loopback. Requires glibc.
 
-python benchmarks/strategy_steps.py --output docs/results/strategy_steps.md
+python -m benchmarks.strategy_steps --output docs/results/strategy_steps.md
 """
 
 from __future__ import annotations
 
-import argparse
 import ctypes
 import gc
-import logging
 import multiprocessing
 import os
-import sys
 import time
-import warnings
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from statistics import median
 from textwrap import fill
 from typing import Any, NamedTuple
@@ -36,8 +31,8 @@ from lightning.pytorch.strategies import DDPStrategy, StrategyRegistry
 from torch import Tensor, nn
 
 import lightning_sgd as sgd
+from benchmarks._shared import argument_parser, command, publish, silence, table_head
 from lightning_sgd._system.processes import START_METHOD
-from lightning_sgd._system.terminal import speak_to_any_terminal
 
 NARROW, NUM_TOKENS, WARMUP, CYCLE = 8, 32, 2, 6
 LOCAL_CYCLE = 8
@@ -153,23 +148,27 @@ def host_times(names: list[str], repeats: int) -> dict[str, float]:
 
 def main() -> None:
     """Measure, and print the page."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else "")
+    parser = argument_parser(__doc__, output="FILE")
     parser.add_argument("--width", type=int, default=304)
     parser.add_argument("--repeats", type=int, default=3)
-    parser.add_argument("--output", type=Path, help="Markdown file for the results")
     parser.add_argument("--only", default="", help="beginning of the rows to time beside DDP")
     args = parser.parse_args()
     names = [name for name in STRATEGIES if name.startswith(("DDP", args.only))]
-    logging.disable(logging.WARNING)
-    warnings.simplefilter("ignore")
+    silence()
     gc.freeze()  # or every rank's collections would copy the pages of the imported modules
     host = host_times(names, args.repeats)
     steps = {name: measure(name, args.width, 1).elapsed for name in names}
     # Freed tensors then return to the system, and cannot hide later allocations. That costs time, so it comes last.
     ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 2**16)
     rows = [
-        "| strategy | step, ms | against DDP | peak memory, model sizes | host time, ms | against DDP |",
-        "| --- |" + " ---: |" * 5,
+        table_head(
+            "strategy",
+            "step, ms",
+            "against DDP",
+            "peak memory, model sizes",
+            "host time, ms",
+            "against DDP",
+        ),
         *(
             f"| {name} | {steps[name]:.0f} | {steps[name] / steps['DDP']:.2f}× | "
             f"{measure(name, args.width, 1).peak:.2f} | {host[name]:.1f} | {host[name] / host['DDP']:.1f}× |"
@@ -178,20 +177,15 @@ def main() -> None:
     ]
     num_weights = sum(x.numel() for x in Transformer(args.width).listed)
     conditions = (
-        f"Rank 0 of 2 gloo ranks over loopback, one thread each, without logging, on {os.cpu_count()} cores with torch "
-        f"{torch.__version__}. *Step* and *peak memory* are those of a transformer with {num_weights / 1e6:.0f}M "
+        f"Rank 0 of 2 gloo ranks over loopback, one thread each, without logging. "
+        f"*Step* and *peak memory* are those of a transformer with {num_weights / 1e6:.0f}M "
         f"weights in 293 tensors, fused AdamW and {NUM_TOKENS} random tokens per batch, from one run of {CYCLE} steps "
         f"each, or {LOCAL_CYCLE} for Local SGD. *Host time* is the CPU time that the main thread spends beyond a step "
         f"of a single device, with the same tensors at width {NARROW} and random gradients: the median of "
         f"{args.repeats} runs, taken in turns."
     )
-    command = " ".join(["python benchmarks/strategy_steps.py", *sys.argv[1:]])
-    page = "\n".join([f"`{command}`", "", *rows, "", fill(conditions, 120), ""])
-    print(page)
-    if args.output:
-        args.output.write_text(page, encoding="utf-8")
+    publish(args.output, command(), "\n".join(rows), fill(conditions, 120))
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

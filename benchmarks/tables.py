@@ -3,12 +3,11 @@
 Each measurement runs in a forked process. Times are medians of interleaved rounds, and memory is the largest growth of
 the resident set. Needs Linux, pandas and pyarrow.
 
-    python benchmarks/tables.py --output docs/results/tables_cpu.md
+    python -m benchmarks.tables --output docs/results/tables_cpu.md
 """
 
 from __future__ import annotations
 
-import argparse
 import gc
 import importlib
 import multiprocessing
@@ -25,9 +24,9 @@ import numpy as np
 import pyarrow as pa
 from pyarrow import csv
 
+from benchmarks._shared import argument_parser, publish, table_head
 from lightning_sgd import TableDataModule
 from lightning_sgd._system.processes import START_METHOD
-from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.data.tables.reading import read_table
 
 pandas = importlib.import_module("pandas")  # it has no type information
@@ -95,10 +94,9 @@ def forked(function: Callable[..., Any], *args: Any) -> Any:
 
 def main() -> None:
     """Print a Markdown table."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    parser = argument_parser(__doc__, output="FILE")
     parser.add_argument("--rows", type=int, default=1_000_000, help="rows (default: a million)")
     parser.add_argument("--rounds", type=int, default=5, help="timing rounds (default: 5)")
-    parser.add_argument("--output", type=Path, metavar="FILE", help="save the table as Markdown")
     args = parser.parse_args()
     if START_METHOD != "fork":
         parser.error("this benchmark needs Linux: it forks, and reads memory use from /proc")
@@ -122,19 +120,17 @@ def main() -> None:
         results["Read and convert without pyarrow (one round)"] = [slow]
     lines = [
         f"{args.rows:,} rows, {size / 1e6:.0f} MB; pandas {pandas.__version__}, pyarrow {pa.__version__}.\n",
-        "| Step | CPU seconds | CPU time / pandas | Wall time / pandas | Peak memory / file |",
-        "| --- | --- | --- | --- | --- |",
+        table_head(
+            "Step", "CPU seconds", "CPU time / pandas", "Wall time / pandas", "Peak memory / file"
+        ),
     ]
     pandas_wall, pandas_cpu, _ = np.median(results["`pandas.read_csv`"], axis=0)
     for label, rounds in results.items():
         wall, cpu, _ = np.median(rounds, axis=0)
         ratios = cpu / pandas_cpu, wall / pandas_wall, max(peak for *_, peak in rounds) / size
         lines.append(" ".join([f"| {label} |", *(f"{x:.2f} |" for x in (cpu, *ratios))]))
-    print(text := "\n".join(lines))
-    if args.output:
-        args.output.write_text(text + "\n", encoding="utf-8")
+    publish(args.output, "\n".join(lines))
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

@@ -3,14 +3,12 @@
 The transcription holds all samples in memory, as the estimator is written; the ladder gets them in chunks, and gives
 thirteen levels with errors where the estimator has two. Rounds take turns, so that a busy machine slows both.
 
-    python benchmarks/tail_index.py
+    python -m benchmarks.tail_index
 """
 
 from __future__ import annotations
 
-import argparse
 import json
-import platform
 import statistics
 import time
 from collections.abc import Callable, Sequence
@@ -20,13 +18,11 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from rich.box import SIMPLE_HEAD
-from rich.console import Console
 from rich.table import Table
 from torch import Tensor
 
+from benchmarks._shared import argument_parser, machine, publish
 from lightning_sgd import dyadic_tail_index, sample_stable
-from lightning_sgd._system.terminal import speak_to_any_terminal
 
 ALPHA = 1.5
 
@@ -104,7 +100,7 @@ def compare(num: int, dtype: torch.dtype, rounds: int) -> list[Result]:
 
 def as_table(results: Sequence[Result]) -> Table:
     """The results, one line each."""
-    table = Table(box=SIMPLE_HEAD)
+    table = Table()
     table.add_column("samples")
     table.add_column("estimator")
     for header in ("s", "× NumPy", "α"):
@@ -117,28 +113,23 @@ def as_table(results: Sequence[Result]) -> Table:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the comparison."""
-    parser = argparse.ArgumentParser(description="Time tail index estimation against NumPy.")
+    parser = argument_parser(__doc__, quick="a hundredth of the samples, one round")
     parser.add_argument("--samples", type=float, default=1e8, help="sample size (default: 1e8)")
     parser.add_argument("--rounds", type=int, default=3, help="timing rounds (default: 3)")
     parser.add_argument("--threads", type=int, default=1, help="CPU threads (default: 1)")
     parser.add_argument("--json", type=Path, metavar="PATH", help="also write the numbers there")
-    parser.add_argument(
-        "--quick", action="store_true", help="a hundredth of the samples, one round"
-    )
     options = parser.parse_args(arguments)
     torch.set_num_threads(options.threads)
     num, rounds = (1e6, 1) if options.quick else (options.samples, options.rounds)
     results = []
     for dtype in (torch.float32, torch.float64):
         results += compare(int(num), dtype, rounds)
-    Console(width=100).print(as_table(results))
-    on = f"{platform.machine()} CPU, threads: {torch.get_num_threads()}, torch {torch.__version__}, {num:.0e} samples"
-    print(f"{on}. Medians over {rounds} rounds.")
+    on = f"Threads: {torch.get_num_threads()}, {num:.0e} samples"
+    publish(None, as_table(results), f"{on}. Medians over {rounds} rounds.")
     if options.json:
-        record = {"on": on, "results": [asdict(result) for result in results]}
+        record = {"on": f"{on}. {machine()}", "results": [asdict(result) for result in results]}
         options.json.write_text(json.dumps(record, indent=1) + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

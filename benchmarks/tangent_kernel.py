@@ -2,14 +2,12 @@
 
 The peer is what PyTorch's tutorial on tangent kernels does: `vmap(jacrev)`, a product of matrices, `eigh`.
 
-    python benchmarks/tangent_kernel.py
+    python -m benchmarks.tangent_kernel
 """
 
 from __future__ import annotations
 
-import argparse
 import json
-import platform
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
@@ -18,14 +16,12 @@ from statistics import median
 from typing import TypeVar
 
 import torch
-from rich.box import SIMPLE_HEAD
-from rich.console import Console
 from rich.table import Table
 from torch import Tensor, nn
 from torch.func import functional_call, jacrev, vmap
 
+from benchmarks._shared import argument_parser, machine, publish
 from lightning_sgd import DescentStep, ErrorCurve, TangentKernelOperator, lanczos_topk
-from lightning_sgd._system.terminal import speak_to_any_terminal
 
 T = TypeVar("T")
 NUM_OUTPUTS, TIMES = 10, (0, 10, 19, 30)
@@ -105,7 +101,7 @@ def _error(found: Tensor, exact: Tensor) -> float:
 
 def as_table(results: Sequence[Result]) -> Table:
     """The results, one line each."""
-    table = Table("task", box=SIMPLE_HEAD)
+    table = Table("task")
     for header in ("seconds", "× faster", "relative error"):
         table.add_column(header, justify="right")
     for r in results:
@@ -115,25 +111,20 @@ def as_table(results: Sequence[Result]) -> Table:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the comparison."""
-    parser = argparse.ArgumentParser(description="Time tangent kernel measurements.")
+    parser = argument_parser(__doc__, quick="an eighth of the samples, one round")
     parser.add_argument("--inputs", type=int, default=256, help="samples (default: 256)")
     parser.add_argument("--rounds", type=int, default=3, help="timing rounds (default: 3)")
     parser.add_argument("--json", type=Path, metavar="PATH", help="also write the numbers there")
-    parser.add_argument("--quick", action="store_true", help="an eighth of the samples, one round")
     options = parser.parse_args(arguments)
     torch.set_num_threads(1)
     inputs, rounds = (options.inputs // 8, 1) if options.quick else (options.inputs, options.rounds)
     results = compare(inputs, rounds)
-    Console(width=100).print(as_table(results))
-    on = (
-        f"{platform.machine()} CPU, one thread, torch {torch.__version__}, {inputs} × {NUM_OUTPUTS}"
-    )
-    print(f"{on}. CPU times, medians over {rounds} rounds.")
+    on = f"One thread, {inputs} × {NUM_OUTPUTS}"
+    publish(None, as_table(results), f"{on}. CPU times, medians over {rounds} rounds.")
     if options.json:
-        record = {"on": on, "results": [asdict(r) for r in results]}
+        record = {"on": f"{on}. {machine()}", "results": [asdict(r) for r in results]}
         options.json.write_text(json.dumps(record, indent=1) + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

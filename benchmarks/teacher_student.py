@@ -2,28 +2,24 @@
 
 Every optimizer gets every step size of a grid, and is shown at the one with the lowest loss at the end.
 
-    python benchmarks/teacher_student.py
+    python -m benchmarks.teacher_student
 """
 
 from __future__ import annotations
 
-import argparse
 import math
 import time
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from statistics import fmean, median
 
 import torch
-from rich.box import MARKDOWN
-from rich.console import Console
 from rich.table import Table
 from torch import Tensor, nn
 from torch.optim import SGD, Adam, Optimizer
 
+from benchmarks._shared import argument_parser, publish
 from lightning_sgd import MLBFGS, TRSGD, MaSS, NovoGrad, abs_population_loss, make_teacher
-from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.functional.teacher_student.alignment import align
 from lightning_sgd.functional.teacher_student.initialization import initial_students
 
@@ -61,7 +57,7 @@ def train(make: Callable[..., Optimizer], lr: float, seed: int, steps: int) -> t
 
 def compare(steps: int, seeds: int) -> Table:
     """Make one row per optimizer, at its best step size; means over the seeds."""
-    table = Table("optimizer", "learning rate", "loss", "largest angle", box=MARKDOWN)
+    table = Table("optimizer", "learning rate", "loss", "largest angle")
     for name, make in MAKERS.items():
         rows = []
         for lr in STEP_SIZES:
@@ -86,21 +82,15 @@ def milliseconds(num_students: int = 64, num_teachers: int = 8, dim: int = 100) 
 
 def main() -> None:
     """Print the table and the time."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    parser = argument_parser(__doc__, output="FILE")
     parser.add_argument("--steps", type=int, default=2000)
     parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--output", type=Path, metavar="FILE", help="save the table as Markdown")
     options = parser.parse_args()
     torch.set_num_threads(1)
     table = compare(options.steps, options.seeds)
-    lines = Console(width=100, color_system=None, record=True)
-    lines.print(table)
-    if options.output:
-        text = "\n".join(line.rstrip() for line in lines.export_text().strip().splitlines())
-        options.output.write_text(text + "\n", encoding="utf-8")
+    publish(options.output, table)
     print(f"Loss and gradient of 64 students, 8 teachers, 100 inputs: {milliseconds():.2f} ms")
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

@@ -2,16 +2,13 @@
 
 CPU time of the one thread counts, so that other work on the machine does not; ratios are taken within a round.
 
-    python benchmarks/weight_rescaling.py
+    python -m benchmarks.weight_rescaling
 """
 
 from __future__ import annotations
 
-import argparse
-import logging
 import statistics
 import time
-import warnings
 from collections.abc import Callable, Sequence
 from itertools import pairwise
 from operator import truediv
@@ -20,14 +17,12 @@ from typing import Any
 
 import torch
 from lightning.pytorch import Trainer, seed_everything
-from rich.box import MARKDOWN
-from rich.console import Console
 from rich.table import Table
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
+from benchmarks._shared import argument_parser, command, publish, silence
 from lightning_sgd import DigitsClassifier, DigitsDataModule, WeightRescaling
-from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.callbacks.weight_rescaling import rescaled_optimizer
 from lightning_sgd.callbacks.weight_rescaling.normalized_layers import NormalizedLayer
 from lightning_sgd.callbacks.weight_rescaling.rescaled_optimizer import RescaledOptimizer, Settings
@@ -149,15 +144,13 @@ def share_of_training(module: Digits, data: Any, num_epochs: int) -> tuple[float
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description="Time weight rescaling against an SGD step.")
+    parser = argument_parser(__doc__, quick="run a short smoke test")
     parser.add_argument("--markdown", type=Path, metavar="PATH", help="also write the table there")
-    parser.add_argument("--quick", action="store_true", help="run a short smoke test")
     options = parser.parse_args()
     torch.set_num_threads(1)
-    warnings.simplefilter("ignore")
-    logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
+    silence()
     found = compare_with_step((8, 8, 8) if options.quick else WIDTHS, 0.1 if options.quick else 10)
-    table = Table("11 M weights in 16 layers", "ms", "ratio", box=MARKDOWN)
+    table = Table("11 M weights in 16 layers", "ms", "ratio")
     for name, (milliseconds, ratio) in found.items():
         table.add_row(name, f"{milliseconds:.2f}", f"{ratio:.2f}")
     seed_everything(0, verbose=False)
@@ -165,20 +158,13 @@ def main() -> None:
         Digits(), DigitsDataModule(batch_size=16), 1 if options.quick else 15
     )
     usual, examination = share_of_training(Images(), images(), 1 if options.quick else 3)
-    console = Console(width=100)
-    with console.capture() as lines:
-        console.print(table)
     text = (
-        f"`python benchmarks/weight_rescaling.py`\n\n{lines.get().strip()}\n\n"
         f"Rescaling every epoch takes {usual:.2%} of the time with eight convolutions on images of 32×32, and "
         f"{small:.2%} with two on images of 8×8. Layer detection on the first batch takes as long as "
         f"{examination:.1f} training steps.\n"
     )
-    print(text)
-    if options.markdown:
-        options.markdown.write_text(text, encoding="utf-8")
+    publish(options.markdown, command(), table, text)
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

@@ -2,18 +2,15 @@
 
 Debian's ``dataset-fashion-mnist`` and ``fortunes`` have the data. ``precision`` and ``imbalance`` need cleanlab.
 
-    python benchmarks/wrong_labels.py --output docs/results
+    python -m benchmarks.wrong_labels --output docs/results
 """
 
 from __future__ import annotations
 
-import argparse
 import gc
-import logging
 import re
 import shutil
 import time
-import warnings
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -35,8 +32,8 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
 
+from benchmarks._shared import argument_parser, publish, silence, table_head
 from lightning_sgd import HardSampleMonitor
-from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.functional.sampling._score_gap import MIN_GAP, score_gap
 from lightning_sgd.study.idx import DEBIAN_FOLDER, read_split
 from lightning_sgd.study.models import CNN, WarmupCosine
@@ -254,8 +251,14 @@ def precision(data: Images, num_seeds: int, folder: str, texts: Path) -> list[st
                 (average_precision_score(wrong, scores), hits, seconds)
             )
     lines = [
-        "| errors | method | average precision | range | precision at the number of wrong labels | total CPU s |",
-        "|---" * 6 + "|",
+        table_head(
+            "errors",
+            "method",
+            "average precision",
+            "range",
+            "precision at the number of wrong labels",
+            "total CPU s",
+        )
     ]
     for name, runs in found.items():
         means, hit_rates, times = zip(*runs, strict=True)
@@ -291,8 +294,12 @@ def findings(data: Images, num_seeds: int, folder: str, texts: Path) -> list[str
         "regression": (regression, partial(mlp, 10, 1)),
     }
     lines = [
-        "| data | wrong | average precision after 1, 3, 12 epochs | a group stands out after 3, 12 epochs |",
-        "|---" * 4 + "|",
+        table_head(
+            "data",
+            "wrong",
+            "average precision after 1, 3, 12 epochs",
+            "a group stands out after 3, 12 epochs",
+        )
     ]
     for (task, (clean, make)), fraction in product(tasks.items(), (0, 0.02, 0.1, 0.3)):
         precisions, counts = defaultdict(list), Counter[int]()
@@ -319,8 +326,15 @@ def imbalance(data: Images, num_seeds: int, folder: str) -> list[str]:
         "two classes, 97% and 3%": (chances < torch.where(coats, 0.3, 1.0), coats.long()),
     }
     lines = [
-        "| classes | wrong | average precision | of cleanlab | gap in all scores | group stands out | hard class |",
-        "|---" * 7 + "|",
+        table_head(
+            "classes",
+            "wrong",
+            "average precision",
+            "of cleanlab",
+            "gap in all scores",
+            "group stands out",
+            "hard class",
+        )
     ]
     for (kind, (is_kept, classes)), fraction in product(kinds.items(), (0, 0.02, 0.1)):
         clean = TensorDataset(images[is_kept][:4000], classes[is_kept][:4000])
@@ -352,10 +366,7 @@ def overhead(data: Images, num_seeds: int, folder: str) -> list[str]:
         turns.following.release()
         return turns.seconds
 
-    lines = [
-        "| seed | CPU ms per step | with an empty callback | with the monitor |",
-        "|---" * 4 + "|",
-    ]
+    lines = [table_head("seed", "CPU ms per step", "with an empty callback", "with the monitor")]
     for seed in range(num_seeds):
         gates = [Semaphore(1), Semaphore(0), Semaphore(0)]
         turns = map(Turns, gates, gates[1:] + gates[:1])
@@ -379,8 +390,7 @@ def published(data: Images, num_seeds: int, folder: str) -> list[str]:
     ]
     shared = [len(set(one) & set(other)) for one, other in combinations(tops, 2)]
     return [
-        "| seed | the ten hardest indices |",
-        "|---|---|",
+        table_head("seed", "the ten hardest indices"),
         *(f"| {seed} | {', '.join(map(str, top[:10]))} |" for seed, top in enumerate(tops)),
         "",
         f"Any two seeds share at least {min(shared, default=100)} of their 100 hardest samples.",
@@ -397,7 +407,7 @@ class Timer(Callback):
 
 def large(_data: Images, _num_seeds: int, folder: str) -> list[str]:
     """Time the end of a run in which every sample has a score, and pandas on the same sorted table."""
-    lines = ["| samples | end of the run, s | files, MB | pandas, s | ratio |", "|---" * 5 + "|"]
+    lines = [table_head("samples", "end of the run, s", "files, MB", "pandas, s", "ratio")]
     for size in (10**5, 10**6, 10**7):
         samples = TensorDataset(*torch.randn(2, size, 1))
         batches = torch.arange(size).split(10**5)
@@ -423,18 +433,13 @@ def main() -> None:
     parts: dict[str, Callable[..., list[str]]] = {
         part.__name__: part for part in (precision, findings, imbalance, overhead, published, large)
     }
-    parser = argparse.ArgumentParser(
-        description="Find wrong labels in images, texts and regression."
-    )
+    parser = argument_parser(__doc__, output="FOLDER")
     parser.add_argument("--data", default=DEBIAN_FOLDER, help="the folder of Fashion-MNIST")
     parser.add_argument(
         "--texts", type=Path, default="/usr/share/games/fortunes", help="the folder of fortunes"
     )
     parser.add_argument("--parts", nargs="+", choices=list(parts), default=list(parts))
     parser.add_argument("--seeds", type=int, default=3, help="number of seeds")
-    parser.add_argument(
-        "--output", type=Path, metavar="FOLDER", help="also write the results there"
-    )
     options = parser.parse_args()
     if {"precision", "imbalance"} & {*options.parts} and find_spec("cleanlab") is None:
         parser.error(
@@ -445,20 +450,17 @@ def main() -> None:
             parser.error(f"`{name}` needs texts: run `apt-get install fortunes`, or pass `--texts`")
         parts[name] = partial(parts[name], texts=options.texts)
     torch.set_num_threads(1)
-    warnings.simplefilter("ignore")
-    logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
+    silence()
     images, labels = read_split(options.data, "train")
     data = Images(images[:, None] / 255, labels)
     for name in options.parts:
         with TemporaryDirectory() as folder:
-            text = "\n".join(parts[name](data, options.seeds, folder)) + "\n"
-            print(text, flush=True)
+            text = "\n".join(parts[name](data, options.seeds, folder))
+            publish(options.output and options.output / f"wrong_labels_{name}.md", text)
             if options.output:
-                (options.output / f"wrong_labels_{name}.md").write_text(text, encoding="utf-8")
                 for figure in Path(folder).glob("*.png"):
                     shutil.copy(figure, options.output / f"wrong_labels_{name}.png")
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

@@ -55,11 +55,12 @@ def problems(source):
             names = {getattr(node, "module", None), *(alias.name for alias in node.names)}
             if names & POSIX_MODULES:
                 yield node.lineno, "import"
-    # The reproductions call it in `arguments`.
-    is_prepared = "speak_to_any_terminal()" in source or " arguments(" in source
+    # The reproductions call it in `arguments`, and the benchmarks in `argument_parser`.
+    calls = "speak_to_any_terminal()", " arguments(", " argument_parser("
+    is_prepared = any(call in source for call in calls)
     if (
         '__name__ == "__main__"' in source
-        and "print(" in source
+        and ("print(" in source or "publish(" in source)
         and not source.isascii()
         and not is_prepared
     ):

@@ -7,7 +7,6 @@ Needs Fashion-MNIST; the held-out set downloads the weights of ``timm/resnet18.a
 
 from __future__ import annotations
 
-import argparse
 import json
 import time
 import warnings
@@ -21,10 +20,10 @@ from typing import Any
 
 import torch
 
+from benchmarks._shared import argument_parser, publish, table_head, table_row
 from benchmarks.backdoors.models import SETS, Case, accuracies, cases, trained
 from benchmarks.backdoors.tasks import BASE, TASKS, Data
 from lightning_sgd import OutsideIntendedUseWarning, trigger_scan
-from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.study.idx import DEBIAN_FOLDER, read_split
 
 NUM_CLEAN, NUM_TEST = 64, 1000
@@ -57,8 +56,17 @@ def table(records: list[Record], column: str) -> str:
     ):
         groups[record["kind"], record[column]].append(record)
     lines = [
-        f"| kind | {column} | models | accuracy | attack success | score | flagged | with the right target | CPU s |",
-        "|---" * 9 + "|",
+        table_head(
+            "kind",
+            f"{column}",
+            "models",
+            "accuracy",
+            "attack success",
+            "score",
+            "flagged",
+            "with the right target",
+            "CPU s",
+        )
     ]
     for (kind, name), group in groups.items():
         spans = (
@@ -76,15 +84,16 @@ def table(records: list[Record], column: str) -> str:
             right,
             f"{median(x['seconds'] for x in group):.1f}",
         )
-        lines.append(f"| {' | '.join(map(str, cells))} |")
+        lines.append(table_row(*cells))
     return "\n".join(lines) + "\n"
 
 
 def overview(records: list[Record]) -> str:
     """Count the flagged models of each task, with the held-out ones marked."""
     lines = [
-        "| task | set | accuracy | patch | blended | false alarms | highest clean score |",
-        "|---" * 7 + "|",
+        table_head(
+            "task", "set", "accuracy", "patch", "blended", "false alarms", "highest clean score"
+        )
     ]
     for task, name in product(TASKS, SETS):
         if group := [x for x in records if (x["task"], x["set"]) == (task, name)]:
@@ -98,7 +107,7 @@ def overview(records: list[Record]) -> str:
                 *(f"{sum(x['flagged'] for x in each)} of {len(each)}" for each in kinds),
                 f"{max(x['score'] for x in kinds[-1]):.2f}",
             )
-            lines.append(f"| {' | '.join(cells)} |")
+            lines.append(table_row(*cells))
     return "\n".join(lines) + "\n"
 
 
@@ -108,15 +117,12 @@ def _span(values: list[float]) -> str:
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description="Measure the detection rates of trigger_scan.")
+    parser = argument_parser(__doc__, output="FOLDER")
     parser.add_argument("--data", default=DEBIAN_FOLDER, help="the folder of Fashion-MNIST")
     parser.add_argument("--sets", nargs="+", choices=list(SETS), default=list(SETS))
     parser.add_argument("--seeds", type=int, default=3, help="number of seeds")
     parser.add_argument(
         "--cache", type=Path, default=Path("lightning_logs/backdoors"), help="folder of the weights"
-    )
-    parser.add_argument(
-        "--output", type=Path, metavar="FOLDER", help="also write the results there"
     )
     options = parser.parse_args()
     torch.set_num_threads(1)
@@ -141,13 +147,12 @@ def main() -> None:
             [x for x in held_out if x["kind"] != "other"], "architecture"
         ),
     }
-    print(*files.values(), sep="\n")
+    for file, text in files.items():
+        publish(options.output and options.output / file, text)
     if options.output:
-        files["trigger_scan.json"] = "[\n" + ",\n".join(map(json.dumps, records)) + "\n]\n"
-        for file, text in files.items():
-            (options.output / file).write_text(text, encoding="utf-8")
+        text = "[\n" + ",\n".join(map(json.dumps, records)) + "\n]\n"
+        (options.output / "trigger_scan.json").write_text(text, encoding="utf-8")
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

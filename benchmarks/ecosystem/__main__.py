@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import shutil
@@ -23,6 +22,7 @@ os.environ.update(
     OMP_NUM_THREADS="1",
 )
 
+from benchmarks._shared import argument_parser, publish, table_head
 from benchmarks.ecosystem.cells import CELLS, GOOD, judge
 from benchmarks.ecosystem.libraries import LIBRARIES
 
@@ -46,8 +46,7 @@ def try_library(name: str, plugins: list[str]) -> None:
 def table(verdicts: dict[str, dict[str, str]]) -> str:
     """Return a row per library, and below them the reason of each cell that is not good."""
     lines = [
-        "| Library | Model | Good | Add a callback or strategy | Add an optimizer |",
-        "| --- | --- | --- | --- | --- |",
+        table_head("Library", "Model", "Good", "Add a callback or strategy", "Add an optimizer")
     ]
     notes = []
     for name, row in verdicts.items():
@@ -60,7 +59,7 @@ def table(verdicts: dict[str, dict[str, str]]) -> str:
 
 def main() -> None:
     """Try every library in a process of its own; exit with 1 if a cell fails, or fewer than 95% are good."""
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argument_parser(__doc__)
     parser.add_argument("--library", choices=LIBRARIES, help="try only this one; writes no table")
     parser.add_argument("--plugins", choices=CELLS, nargs="+", default=list(CELLS))
     arguments = parser.parse_args()
@@ -71,7 +70,7 @@ def main() -> None:
     for name in LIBRARIES:
         subprocess.run([sys.executable, "-m", __package__, "--library", name], check=True)
         verdicts[name] = json.loads((RUNS / name / "verdicts.json").read_text(encoding="utf-8"))
-    TABLE.write_text(table(verdicts), encoding="utf-8")
+    publish(TABLE, table(verdicts))
     cells = [text for row in verdicts.values() for text in row.values()]
     print(f"{cells.count(GOOD)} of {len(cells)} cells are good. The output of each is in {RUNS}.")
     has_failure = any(text.startswith("failed") for text in cells)

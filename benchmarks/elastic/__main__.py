@@ -6,17 +6,20 @@ python -m benchmarks.elastic drill --short
 
 from __future__ import annotations
 
-import argparse
 import signal
 import sys
 from dataclasses import replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
+from benchmarks._shared import argument_parser
 from benchmarks.netlab.network import why_not
-from lightning_sgd._system.terminal import speak_to_any_terminal
 
 from . import accuracy, drill, faults, recovery, speed
 from .drill_schedule import LONG, SHORT
+
+if TYPE_CHECKING:
+    import argparse
 
 PARTS = ("faults", "speed", "recovery", "accuracy", "drill")
 DRILL_OPTIONS = {
@@ -56,9 +59,8 @@ def main() -> None:
 
 
 def _arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="benchmarks.elastic", description=__doc__)
+    parser = argument_parser(__doc__, output=Path("docs/results"))
     parser.add_argument("part", nargs="?", choices=PARTS, help="all but drill by default")
-    parser.add_argument("--output", type=Path, default=Path("docs/results"), help="for tables")
     parser.add_argument(
         "--logs", type=Path, default=Path("runs/elastic"), help="for logs and journals"
     )
@@ -85,5 +87,4 @@ def _arguments() -> argparse.Namespace:
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

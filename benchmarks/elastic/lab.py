@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import torch
 
+from benchmarks._shared import markdown, publish
 from benchmarks.netlab.launch import ROOT
 from benchmarks.netlab.network import INTERFACE, Command, Network, inside, running
 from lightning_sgd._system.processes import START_METHOD
@@ -187,7 +188,4 @@ def save(output: Path, name: str, rows: Sequence[Row], shown: Sequence[Row]) -> 
     output.mkdir(parents=True, exist_ok=True)
     raw = ",\n".join(json.dumps(row) for row in rows)
     (output / f"elastic_{name}.json").write_text(f"[\n{raw}\n]\n", encoding="utf-8")
-    lines = [list(shown[0]), ["---"] * len(shown[0]), *(row.values() for row in shown)]
-    table = "".join(f"| {' | '.join(map(str, line))} |\n" for line in lines)
-    (output / f"elastic_{name}.md").write_text(table, encoding="utf-8")
-    print(table, flush=True)
+    publish(output / f"elastic_{name}.md", markdown([shown[0], *(row.values() for row in shown)]))

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-import argparse
 import os
 import time
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import torch
 from lightning.pytorch import Callback, seed_everything
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.strategies import Strategy
 
+from benchmarks._shared import argument_parser
 from lightning_sgd import LocalSGDStrategy
 from lightning_sgd.study.data import IDXDataModule
 from lightning_sgd.study.models import CNN
@@ -19,6 +20,9 @@ from lightning_sgd.study.models import CNN
 from .lab import PROCESSES, Journal
 from .probes import Probe
 from .training import Workload, digest, elastic, trainer_for
+
+if TYPE_CHECKING:
+    import argparse
 
 NUM_REPLICAS, PERIOD, STEP_SECONDS = 3, 16, 0.05
 
@@ -73,7 +77,7 @@ def fork_ranks(args: argparse.Namespace, data: IDXDataModule) -> None:
 
 def main() -> None:
     """Read the options and the data, and train."""
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argument_parser(__doc__)
     parser.add_argument("--folder", type=Path, required=True)
     parser.add_argument("--num-steps", type=int, required=True)
     parser.add_argument("--seed", type=int, required=True)

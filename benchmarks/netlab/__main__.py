@@ -5,21 +5,23 @@ sudo python -m benchmarks.netlab
 
 from __future__ import annotations
 
-import argparse
 import os
 import signal
 import sys
 import tempfile
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
-from lightning_sgd._system.terminal import speak_to_any_terminal
+from benchmarks._shared import argument_parser, machine
 
 from . import launch, report
 from .losses import NEAR, summaries
 from .network import Network, running, why_not
 from .strategies import DEFAULT, LINES, QUICK
 from .training import BATCH_SIZE, COMPUTE, SNAPSHOT_EVERY, Net
+
+if TYPE_CHECKING:
+    import argparse
 
 UNSHAPED = "unshaped"
 
@@ -73,7 +75,7 @@ def note(args: argparse.Namespace) -> str:
     """Describe how the table was made."""
     num_parameters = facts(args)["num_parameters"]
     return (
-        f"{args.hosts} hosts, network namespaces on one machine with {os.cpu_count()} cores, gloo over virtual "
+        f"{args.hosts} hosts, network namespaces on one machine, gloo over virtual "
         f"Ethernet, egress limited by `tc tbf`; {num_parameters} parameters (float32), {BATCH_SIZE} digits per rank "
         f"and step, {args.steps} steps after {args.warm_up} of warm-up; computation simulated by "
         f"{1e3 * COMPUTE:.0f} ms of sleep. With stragglers, one step in four takes four times as long, chosen "
@@ -83,12 +85,14 @@ def note(args: argparse.Namespace) -> str:
         "the kernel, excluding headers. Single run: compare ratios. Loss: the averaged model on all samples, every "
         f"{SNAPSHOT_EVERY} steps; equal time is when the fastest strategy on that link finishes; DDP's loss is "
         f"reached within {NEAR - 1:.0%} of its final value. `no exchange`: independent ranks, which shows how long "
-        "computation takes on these cores."
+        f"computation takes on these cores. {machine()}"
     )
 
 
 def _arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="benchmarks.netlab", description=__doc__)
+    parser = argument_parser(
+        __doc__, output=Path("docs/results"), quick="a smoke run; writes to runs/netlab"
+    )
     parser.add_argument("--hosts", type=int, default=4)
     parser.add_argument("--rates", nargs="+", default=["100mbit", "200mbit", "1gbit"])
     parser.add_argument("--strategies", nargs="+", default=DEFAULT, choices=LINES)
@@ -96,8 +100,6 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--steps", type=int, default=48, help="a multiple of all periods")
     parser.add_argument("--warm-up", type=int, default=16, help="steps; a multiple of all periods")
     parser.add_argument("--time-limit", type=float, default=600.0, help="seconds for each rate")
-    parser.add_argument("--output", type=Path, default=Path("docs/results"))
-    parser.add_argument("--quick", action="store_true", help="a smoke run; writes to runs/netlab")
     args = parser.parse_args()
     if args.quick:
         args.hosts, args.rates, args.strategies = 2, ["200mbit"], list(QUICK)
@@ -111,5 +113,4 @@ def _leave(*_: object) -> NoReturn:
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

@@ -5,7 +5,6 @@ python -m benchmarks.netlab.model
 
 from __future__ import annotations
 
-import argparse
 import json
 import math
 from dataclasses import dataclass, replace
@@ -15,7 +14,7 @@ from typing import Any
 import numpy as np
 from scipy.optimize import nnls
 
-from lightning_sgd._system.terminal import speak_to_any_terminal
+from benchmarks._shared import argument_parser, table_head, table_row
 from lightning_sgd.functional.distributed.step_time import Costs, Link
 
 from .simulation import PATTERNS, Pattern, mean_step, slow_steps
@@ -85,10 +84,7 @@ def compared(results: Row, model: LinkModel) -> str:
     """
     rows, num_hosts, warm_up = results["rows"], results["num_hosts"], results["warm_up"]
     slow = slow_steps(num_hosts, warm_up + results["steps"])
-    lines = [
-        "| link | straggler | strategy | measured ms | model ms | ratio |",
-        "|---|---|---|---:|---:|---:|",
-    ]
+    lines = [table_head("link", "straggler", "strategy", "measured ms", "model ms", "ratio")]
     own = {(r["rate"], r["straggles"]): r for r in rows if r["label"] == "no exchange"}
     for row in rows:
         if row["label"] not in PATTERNS:
@@ -113,7 +109,7 @@ def predicted(links: LinkModel, num_steps: int = 256) -> str:
         num_steps: How many are simulated.
     """
     titles = ["ranks", "strategy", *(f"{speed} Gbit/s" for speed in GIGABITS)]
-    lines = ["| " + " | ".join(titles) + " |", "|---:|---|" + "---:|" * len(GIGABITS)]
+    lines = [table_head(*titles)]
     for num_ranks in RANKS:
         slow = slow_steps(num_ranks, num_steps)
         for label, pattern in PATTERNS.items():
@@ -122,7 +118,7 @@ def predicted(links: LinkModel, num_steps: int = 256) -> str:
                 f"{_milliseconds(pattern, np.zeros_like(slow), cost)} ({_milliseconds(pattern, slow, cost)})"
                 for cost in costs
             ]
-            lines.append(f"| {num_ranks} | {label} | " + " | ".join(cells) + " |")
+            lines.append(table_row(num_ranks, label, *cells))
     return "\n".join(lines)
 
 
@@ -160,7 +156,7 @@ def page(results: Row) -> str:
 
 def main() -> None:
     """Read the measurements of the lab, and write the page."""
-    parser = argparse.ArgumentParser(prog="benchmarks.netlab.model", description=__doc__)
+    parser = argument_parser(__doc__)
     parser.add_argument(
         "--results", type=Path, default=Path("docs/results"), help="directory with netlab.json"
     )
@@ -170,5 +166,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

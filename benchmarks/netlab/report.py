@@ -6,6 +6,8 @@ import json
 import math
 from typing import TYPE_CHECKING, Any
 
+from benchmarks._shared import table_head, table_row
+
 from .losses import NEAR, loss_at, same_link, shortest, time_to
 
 if TYPE_CHECKING:
@@ -34,7 +36,7 @@ def table(rows: list[Row]) -> str:
     Args:
         rows: One row per run, in the order of the table.
     """
-    lines = ["| " + " | ".join(TITLES) + " |", "|---|---|---|" + "---:|" * (len(TITLES) - 3)]
+    lines = [table_head(*TITLES)]
     for row in rows:
         group = same_link(rows, row)
         peer = group.get("DDP")
@@ -46,7 +48,7 @@ def table(rows: list[Row]) -> str:
             *(f"{row['curve'][-1][2]:.3f}", f"{loss_at(row, shortest(group)):.3f}"),
             _number(time_to(row, NEAR * peer["curve"][-1][2]) if peer else math.nan, 1),
         )
-        lines.append("| " + " | ".join(cells) + " |")
+        lines.append(table_row(*cells))
     return "\n".join(lines)
 
 

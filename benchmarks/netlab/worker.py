@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import argparse
 import json
-import logging
 import os
-import warnings
 from pathlib import Path
 from typing import Any
 
 import torch
+
+from benchmarks._shared import argument_parser, silence
 
 from .strategies import LINES
 from .training import train
@@ -18,7 +17,7 @@ from .training import train
 
 def main() -> None:
     """Write the measurements of every training into a file of this rank."""
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argument_parser(__doc__)
     parser.add_argument("--labels", nargs="+", required=True)
     parser.add_argument("--stragglers", type=int, nargs="+", default=[0, 1])
     parser.add_argument("--num-hosts", type=int, required=True)
@@ -26,8 +25,7 @@ def main() -> None:
     parser.add_argument("--warm-up", type=int, required=True)
     parser.add_argument("--folder", type=Path, required=True)
     args = parser.parse_args()
-    logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
-    warnings.simplefilter("ignore")
+    silence()
     rank = os.environ["RANK"]
     results: list[dict[str, Any]] = []
     for straggles in map(bool, args.stragglers):

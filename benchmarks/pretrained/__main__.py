@@ -5,10 +5,7 @@ python -m benchmarks.pretrained --output docs/results
 
 from __future__ import annotations
 
-import argparse
 import gc
-import logging
-import warnings
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -17,11 +14,11 @@ from typing import Any
 import torch
 
 import lightning_sgd
+from benchmarks._shared import argument_parser, publish, silence, table_head
 from benchmarks.pretrained.measure import Cost, measure
 from benchmarks.pretrained.noise import NUM_STEPS, overhead
 from benchmarks.pretrained.workloads import WORKLOADS, FineTune
 from lightning_sgd._system.processes import START_METHOD
-from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.catalogue import Plugin, plugins
 
 SETTINGS: dict[str, dict[str, Any]] = {
@@ -82,8 +79,9 @@ def compare(module: FineTune, names: list[str], num_ranks: int, num_steps: int) 
 
     plain = run()
     assert isinstance(plain, Cost), plain
-    yield f"| Ranks: {num_ranks} | Step | Whole run | Peak memory | Checkpoint | MB sent per step |"
-    yield "|---|---:|---:|---:|---:|---:|"
+    yield table_head(
+        f"Ranks: {num_ranks}", "Step", "Whole run", "Peak memory", "Checkpoint", "MB sent per step"
+    )
     yield (
         f"| {baseline} | {1e3 * plain.step_seconds:.0f} ms | {plain.run_seconds:.1f} s | "
         f"{plain.peak_bytes / 1e6:.0f} MB | {plain.checkpoint_bytes / 1e6:.0f} MB | {sent(plain)} |"
@@ -101,7 +99,7 @@ def compare(module: FineTune, names: list[str], num_ranks: int, num_steps: int) 
 
 def main() -> None:
     """Print the tables of each model."""
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    parser = argument_parser(__doc__, output="FOLDER")
     parser.add_argument("--models", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
     parser.add_argument("--only", nargs="+", choices=PLUGINS, default=PLUGINS, metavar="PLUGIN")
     parser.add_argument(
@@ -118,15 +116,13 @@ def main() -> None:
         help="for --overhead",
     )
     parser.add_argument("--batch-size", type=int, help="per rank, instead of the model's own")
-    parser.add_argument("--output", type=Path, metavar="FOLDER", help="keep the tables as Markdown")
     args = parser.parse_args()
     if args.overhead and "minilm" in args.models:
         parser.error("--overhead has real data for `--models distilgpt2 resnet18` only")
     if START_METHOD != "fork":
         parser.error("this benchmark needs Linux: it forks, and reads memory use from /proc")
     torch.set_num_threads(1)
-    warnings.simplefilter("ignore")
-    logging.disable(logging.WARNING)
+    silence()
     alone = [name for name in args.only if name not in ON_TWO_RANKS]
     paired = [name for name in ON_TWO_RANKS if name in args.only]
     groups = [(paired, 2, 3 * args.steps), (alone, 1, args.steps)]
@@ -143,14 +139,12 @@ def main() -> None:
                 print(line, flush=True)
                 lines.append(line)
             lines.append("")
-        if args.output:
-            name = f"pretrained_{model}{'_overhead' if args.overhead else ''}.md"
-            (args.output / name).write_text("\n".join(lines), encoding="utf-8")
+        name = f"pretrained_{model}{'_overhead' if args.overhead else ''}.md"
+        publish(args.output and args.output / name, "\n".join(lines))
         gc.unfreeze()
         del module, tables
         gc.collect()  # or the next model's peak would include this one
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

@@ -19,6 +19,7 @@ from lightning.pytorch.profilers import SimpleProfiler
 from torch import Tensor
 from torch.utils.data import StackDataset
 
+from benchmarks._shared import table_head
 from benchmarks.pretrained.measure import QUIET
 from lightning_sgd import CriticalBatchSizeMonitor, RankMonitor, TailIndexMonitor
 from lightning_sgd.functional.noise.gradient_sample import Coordinates, GradientSample
@@ -111,8 +112,15 @@ def overhead(module: FineTune, fashion_mnist: Path) -> Iterator[str]:
     for monitor in monitors:
         print(monitor.describe_findings())
     index, scale = reference(module, snapshots.weights)
-    yield f"| {NUM_STEPS} steps, {training:.0f} s | `source` | Points | Overhead | Estimate | Reference | Error |"
-    yield "|---|---|---:|---:|---:|---:|---:|"
+    yield table_head(
+        f"{NUM_STEPS} steps, {training:.0f} s",
+        "`source`",
+        "Points",
+        "Overhead",
+        "Estimate",
+        "Reference",
+        "Error",
+    )
     for monitor in monitors:
         source = "extra" if monitor.recorder is None else "auto"
         if isinstance(monitor, TailIndexMonitor):

@@ -7,10 +7,7 @@ Needs Fashion-MNIST, and downloads the weights of ``timm/resnet18.a1_in1k`` from
 
 from __future__ import annotations
 
-import argparse
-import logging
 import re
-import warnings
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -23,9 +20,9 @@ from lightning.pytorch import Callback, Trainer
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
+from benchmarks._shared import argument_parser, publish, silence, table_head
 from benchmarks.pretrained.workloads import FineTune, resnet18
 from lightning_sgd import WeightRescaling
-from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.study.idx import DEBIAN_FOLDER, read_split
 
 MODEL = "timm/resnet18.a1_in1k"
@@ -99,14 +96,13 @@ def accuracy(
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description="Fine-tune ResNet-18 with weight rescaling.")
+    parser = argument_parser(__doc__)
     parser.add_argument("--data", default=DEBIAN_FOLDER, help="the folder of Fashion-MNIST")
     parser.add_argument("--seeds", type=int, default=2, help="number of seeds")
     parser.add_argument("--markdown", type=Path, metavar="PATH", help="also write the table there")
     options = parser.parse_args()
     torch.set_num_threads(1)
-    warnings.simplefilter("ignore")
-    logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
+    silence()
     train, test = read_split(options.data, "train"), read_split(options.data, "t10k")
     lines = [
         "`python -m benchmarks.pretrained.rescaling`",
@@ -115,11 +111,10 @@ def main() -> None:
             f"`{MODEL}` with a new classifier, fully trained on {STEPS_PER_EPOCH * BATCH_SIZE} Fashion-MNIST images of "
             f"28 × 28 pixels: {NUM_EPOCHS} epochs of {STEPS_PER_EPOCH} steps, batch size {BATCH_SIZE}, constant and "
             "untuned learning rates, momentum 0.9 for SGD, no weight decay. Accuracy is on the first "
-            f"{NUM_TEST} test images, over {options.seeds} seeds, on a CPU with torch {torch.__version__}."
+            f"{NUM_TEST} test images, over {options.seeds} seeds."
         ),
         "",
-        "| optimizer | run | test % | range |",
-        "|---|---|---|---|",
+        table_head("optimizer", "run", "test %", "range"),
     ]
     print(*lines, sep="\n")
     for optimizer in OPTIMIZERS:
@@ -128,10 +123,8 @@ def main() -> None:
             spread = f"{min(found):.1f}–{max(found):.1f}"
             lines.append(f"| {optimizer} | {run} | {fmean(found):.1f} | {spread} |")
             print(lines[-1], flush=True)
-    if options.markdown:
-        options.markdown.write_text("\n".join(lines) + "\n", encoding="utf-8")
+    publish(options.markdown, "\n".join(lines))
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

@@ -395,7 +395,8 @@ def test_the_counters_of_a_compressed_run_are_not_taken_for_the_model(complaint,
     assert "missing options: --parameters," in complaint("plan", tmp_path, "--samples", "1M")
 
 
-def test_the_table_of_clusters_is_up_to_date(root):
+def test_the_table_of_clusters_is_up_to_date(root, monkeypatch):
+    monkeypatch.syspath_prepend(root)
     page = runpy.run_path(str(root / "benchmarks/plan_clusters.py"))["page"]()
     assert page == (root / "docs/results/plan_clusters.md").read_text(encoding="utf-8")
 

@@ -3,7 +3,6 @@
 sudo python -m benchmarks.netlab.advice
 """
 
-import argparse
 import json
 import os
 import re
@@ -14,13 +13,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, TypeAlias
 
-import torch
-
-from benchmarks.local_sgd import processor
+from benchmarks._shared import argument_parser, publish
 from benchmarks.netlab.launch import node_command, run_nodes
 from benchmarks.netlab.network import Network, running, why_not
 from lightning_sgd._planning.plans import Training, choose_plan
-from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.cli.plan_inputs import read_training
 from lightning_sgd.study.summary import as_markdown
 
@@ -104,12 +100,11 @@ def _cells(runs: list[Run], expected: float | None, ddp: Run) -> list[str]:
 
 def main() -> None:
     """Measure on each link, and write the table."""
-    parser = argparse.ArgumentParser(prog=__package__, description=__doc__)
+    parser = argument_parser(__doc__, output=Path("docs/results"))
     parser.add_argument(
         "--links", nargs="+", choices=LINKS, default=list(LINKS), help="rows to repeat"
     )
     parser.add_argument("--steps", type=int, default=256, help="of DDP")
-    parser.add_argument("--output", type=Path, default=Path("docs/results"))
     args = parser.parse_args()
     if reason := why_not():
         sys.exit(reason)
@@ -120,14 +115,11 @@ def main() -> None:
     args.output.mkdir(parents=True, exist_ok=True)
     file = args.output / "netlab_advice.json"
     links = json.loads(file.read_text(encoding="utf-8")) if file.exists() else {}
-    conditions = f"{processor()}, torch {torch.__version__}, gloo. One seed, and one run per cell."
     for name in args.links:
         links[name] = follow(LINKS[name], args.steps)
         file.write_text(json.dumps(links, indent=1) + "\n", encoding="utf-8")
-    file.with_suffix(".md").write_text(f"{table(links)}\n{conditions}\n", encoding="utf-8")
-    print(table(links))
+    publish(file.with_suffix(".md"), table(links), "One seed, and one run per cell, over gloo.")
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

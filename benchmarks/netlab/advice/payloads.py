@@ -11,9 +11,7 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
-import torch
-
-from benchmarks.local_sgd import processor
+from benchmarks._shared import publish
 from benchmarks.netlab.advice.__main__ import CONTROL, DDP, MEASURED_STEPS, MONITOR, NUM_HOSTS, fit
 from benchmarks.netlab.network import Network, running, why_not
 from lightning_sgd._planning.plans import Training, choose_plan, with_rounds
@@ -56,9 +54,7 @@ def main() -> None:
     with running(network := Network(f"sgdlab{os.getpid()}", NUM_HOSTS), "300mbit"):
         found = [row for model in MODELS for row in rows(network, model)]
     table = as_markdown([["Model", "Strategy", "ms per step", "Predicted"], *found])
-    text = f"{table}\n{processor()}, torch {torch.__version__}, gloo. One run per cell.\n"
-    Path("docs/results/netlab_payloads.md").write_text(text, encoding="utf-8")
-    print(text)
+    publish(Path("docs/results/netlab_payloads.md"), table, "One run per cell, over gloo.")
 
 
 if __name__ == "__main__":

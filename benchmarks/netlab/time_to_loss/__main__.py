@@ -3,7 +3,6 @@
 sudo python -m benchmarks.netlab.time_to_loss
 """
 
-import argparse
 import json
 import os
 import signal
@@ -11,13 +10,10 @@ import sys
 import tempfile
 from pathlib import Path
 
-import torch
-
-from benchmarks.local_sgd import processor
+from benchmarks._shared import argument_parser, machine
 from benchmarks.netlab.launch import node_command, run_nodes
 from benchmarks.netlab.network import Network, running, why_not
 from benchmarks.studies.distilgpt2 import frozen_features, pretrained
-from lightning_sgd._system.terminal import speak_to_any_terminal
 
 from .report import NUM_HOSTS, Row, step_table, steps_by_seed, time_table
 
@@ -49,12 +45,11 @@ def measure(rate: str | None, latency: float, num_steps: int, time_limit: float)
 
 def main() -> None:
     """Measure on each link, and write the tables."""
-    parser = argparse.ArgumentParser(prog=__package__, description=__doc__)
+    parser = argument_parser(__doc__, output=RESULTS)
     parser.add_argument("--links", nargs="+", choices=LINKS, default=list(LINKS))
     parser.add_argument("--rounds", type=int, default=6, help="of four steps each")
     parser.add_argument("--study", type=Path, default=RESULTS / "study_distilgpt2_schedules.json")
     parser.add_argument("--time-limit", type=float, default=1800.0, help="seconds for each link")
-    parser.add_argument("--output", type=Path, default=RESULTS)
     args = parser.parse_args()
     if reason := why_not():
         sys.exit(reason)
@@ -68,7 +63,7 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("Ended by SIGTERM."))
     args.output.mkdir(parents=True, exist_ok=True)
     links, num_steps = {}, 4 * args.rounds
-    conditions = f"{processor()}, torch {torch.__version__}, gloo. One run of {num_steps} timed steps per cell."
+    conditions = f"One run of {num_steps} timed steps per cell, over gloo. {machine()}"
     for name in args.links:
         print(f"{name} ...", flush=True)
         links[name] = measure(*LINKS[name], num_steps, args.time_limit)
@@ -82,5 +77,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

@@ -5,7 +5,6 @@ sudo python -m benchmarks.netlab.transformer
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import signal
@@ -13,14 +12,18 @@ import sys
 import tempfile
 from dataclasses import asdict, replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
+from benchmarks._shared import argument_parser
 from benchmarks.netlab.launch import node_command, run_nodes
 from benchmarks.netlab.network import Network, running, why_not
-from lightning_sgd._system.terminal import speak_to_any_terminal
 
 from .contenders import CONTENDERS
 from .report import Results
 from .workload import NUM_HOSTS, RANKS_PER_HOST, Settings
+
+if TYPE_CHECKING:
+    import argparse
 
 TARGET_LOSS = 2.6
 QUICK = Settings(width=64, depth=1, batch_size=2, period=16, snapshot_every_n_steps=16)
@@ -62,7 +65,7 @@ def measure(settings: Settings, output: Path, args: argparse.Namespace) -> None:
 
 
 def _arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="benchmarks.netlab.transformer", description=__doc__)
+    parser = argument_parser(__doc__, quick="a smoke run; writes to runs/netlab")
     text = (
         "rows to measure; saved rows with the same settings are kept. None: only rewrite the table"
     )
@@ -73,10 +76,8 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--rate", default=Settings.rate, help="between hosts, as `tc` spells it")
     parser.add_argument("--time-limit", type=float, default=1000.0, help="seconds for all rows")
     parser.add_argument("--output", type=Path, help="a folder; runs/transformer by default")
-    parser.add_argument("--quick", action="store_true", help="a smoke run; writes to runs/netlab")
     return parser.parse_args()
 
 
 if __name__ == "__main__":
-    speak_to_any_terminal()
     main()

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import json
 import math
-import os
 import platform
 from dataclasses import asdict
 from textwrap import fill
 from typing import TYPE_CHECKING, Any
 
-import torch
-
-from benchmarks.local_sgd import processor
+from benchmarks._shared import machine, table_head, table_row
 
 from .contenders import CONTENDERS
 from .workload import CONTEXT, NUM_HOSTS, RANKS_PER_HOST, Settings, Transformer
@@ -42,8 +39,7 @@ class Results:
         compute = self.rows.get("compute", {}).get("seconds_per_step", math.nan)
         ddp = self.rows.get("ddp", {}).get("bytes_per_step", math.nan)
         common_step = CONTENDERS["ddp"].num_periods * self.settings.period
-        lines = ["| " + " | ".join(TITLES).format(target_loss, common_step) + " |"]
-        lines.append("|---|" + "---:|" * (len(TITLES) - 1))
+        lines = [table_head(*TITLES).format(target_loss, common_step)]
         for row in (self.rows[name] for name in CONTENDERS if name in self.rows):
             sent, seconds = row["bytes_per_step"], row["seconds_per_step"]
             losses = {step: loss for step, _, loss in row["curve"]}
@@ -53,7 +49,7 @@ class Results:
             if losses:
                 cells.append(_number(time_to(row["curve"], target_loss), ".0f", "not reached"))
                 cells += [f"{losses[step]:.3f}" for step in (common_step, row["num_steps"])]
-            lines.append("| " + " | ".join(cells + ["–"] * (len(TITLES) - len(cells))) + " |")
+            lines.append(table_row(*cells, *["–"] * (len(TITLES) - len(cells))))
         return "\n".join(lines)
 
     def write(self, target_loss: float) -> None:
@@ -81,11 +77,11 @@ def conditions(settings: Settings) -> str:
     """Describe the workload and this machine."""
     num_parameters = sum(param.numel() for param in Transformer(settings).parameters())
     return (
-        f"{NUM_HOSTS} hosts of {RANKS_PER_HOST} ranks, {settings.rate} between hosts, on one machine with "
-        f"{os.cpu_count()} cores ({processor()}), torch {torch.__version__}, gloo. {num_parameters:,} parameters in "
+        f"{NUM_HOSTS} hosts of {RANKS_PER_HOST} ranks, {settings.rate} between hosts, on one machine, "
+        f"gloo. {num_parameters:,} parameters in "
         f"float32, {settings.batch_size} sequences of {CONTEXT} bytes per rank and step from the manual of Python "
         f"{platform.python_version()}, AdamW with learning rate {settings.lr:g}, period {settings.period}. Losses are "
-        "on held-out text, in nats per byte. One run."
+        f"on held-out text, in nats per byte. One run. {machine()}"
     )
 
 

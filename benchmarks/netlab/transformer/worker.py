@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import argparse
 import json
-import logging
 import time
-import warnings
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +12,7 @@ import torch.distributed as dist
 from lightning.pytorch import Callback, LightningModule, Trainer
 from torch.nn.utils import parameters_to_vector
 
+from benchmarks._shared import argument_parser, silence
 from benchmarks.netlab.counters import Sent, read
 from benchmarks.netlab.network import INTERFACE
 
@@ -105,15 +103,14 @@ def _mean(values: list[float]) -> list[float]:
 
 def main() -> None:
     """Add each contender to the results as soon as it has ended."""
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argument_parser(__doc__)
     parser.add_argument("--contenders", nargs="+", required=True)
     parser.add_argument("--settings", type=json.loads, required=True)
     parser.add_argument("--target-loss", type=float, required=True)
     parser.add_argument("--folder", type=Path, required=True)
     parser.add_argument("--output", type=Path, required=True)
     args = parser.parse_args()
-    logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
-    warnings.simplefilter("ignore")
+    silence()
     settings = Settings(**args.settings)
     for name in args.contenders:
         row = measure(CONTENDERS[name], settings, args.folder)
