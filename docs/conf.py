@@ -88,13 +88,15 @@ nitpick_ignore_regex = [
 
 def add_directives(_app: Sphinx, page: str, source: list[str]) -> None:
     """Add navigation and autodoc directives, which GitHub would show as code."""
+    # The HTML manual lacks the READMEs of other folders, so it names them instead.
+    source[0] = re.sub(r"\[([^]]+)\]\([./]+(\w+/README\.md)[^)]*\)", r"\1 (`\2`)", source[0])
     if page == "api":
-        source[0] = tables.reference()
+        source[0] = tables.INCLUDE.sub(lambda _: tables.reference(), source[0], count=1)
     elif page == "index":
         source[0] += _toctree(*dict.fromkeys(re.findall(r"\]\((\w+)\.md\)", source[0])))
-    elif page == "methods":
+    elif page == "how_to_choose":
         source[0] += _toctree("methods/*")
-    elif page == "reproductions":
+    elif page == "evidence":
         source[0] += _toctree("experiments/*")
     elif page.startswith("results/"):  # bare tables that pages link to
         source[0] = f"---\norphan: true\nnosearch: true\n---\n# {page}\n\n{source[0]}"

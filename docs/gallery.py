@@ -11,7 +11,7 @@ import tempfile
 from io import StringIO
 from pathlib import Path
 
-from PIL import Image
+from PIL import Image, ImageOps
 from rich.console import Console
 
 from lightning_sgd._system.terminal import speak_to_any_terminal
@@ -35,8 +35,16 @@ def picture(example: Path) -> Image.Image:
             return image.convert("RGB")
 
 
+def draw_headline() -> None:
+    """Cut the README's picture, the first of four rows, from the figure of ``benchmarks.wrong_labels``."""
+    with Image.open(FOLDER / "results" / "wrong_labels_published.png") as image:
+        row = image.convert("L").crop((0, 0, image.width, image.height // 4 - 4))
+    ImageOps.expand(row, 8, "white").save(FOLDER / "_static" / "hardest_samples.png", optimize=True)
+
+
 def main() -> None:
     """Draw the pictures of all methods, or of those that are named."""
+    draw_headline()
     for method in CATALOGUE:
         if sys.argv[1:] and method.key not in sys.argv[1:]:
             continue

@@ -1,4 +1,4 @@
-"""Two decades of SGD research as PyTorch Lightning optimizers, strategies and callbacks.
+"""Diagnose PyTorch Lightning runs and train over slow networks, with published SGD methods.
 
 Every public name is imported eagerly: LightningCLI finds ``MaSS`` by its bare name only when the class is
 already imported, and ``lightning_sgd.MaSS`` is the spelling that ``--print_config`` writes back. The exceptions are

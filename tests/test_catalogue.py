@@ -168,6 +168,6 @@ def test_the_suites_have_settings_for_every_plugin():
 def test_a_symptom_leads_to_every_method(root):
     sections = (root / "docs/how_to_choose.md").read_text().split("\n## ")[1:]
     texts = dict(section.split("\n", 1) for section in sections)
-    assert list(texts) == list(TOPICS.values())
+    assert list(texts) == [*TOPICS.values(), "All methods"]
     for method in CATALOGUE:
         assert f"(methods/{method.key}.md)" in texts[TOPICS[method.topic]]

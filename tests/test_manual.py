@@ -6,6 +6,8 @@ import re
 
 import pytest
 
+import lightning_sgd
+from lightning_sgd._run.preflight import NEWEST_TESTED
 from lightning_sgd.catalogue import CATALOGUE, plugins
 
 
@@ -66,10 +68,11 @@ def test_excerpts_of_results_are_faithful(pages, root):
 def test_the_changelog_is_short_per_release_and_has_this_version(root):
     text = (root / "CHANGELOG.md").read_text(encoding="utf-8")
     (version,) = re.findall(r'^version = "(.+)"', (root / "pyproject.toml").read_text(), re.M)
-    assert re.findall(r"^## (.+)", text, re.M)[:2] == ["Upgrading", version]
+    assert re.findall(r"^## (.+)", text, re.M)[0] == version
     assert f"\nversion: {version}\n" in (root / "CITATION.cff").read_text(encoding="utf-8")
     # One part per release, and one per release to upgrade from.
-    for part in re.split(r"^(?=## |\*\*From )", text, flags=re.M):
+    steps = (root / "docs/upgrading.md").read_text(encoding="utf-8")
+    for part in re.split(r"^(?=##? )", text + steps, flags=re.M):
         assert len(part.split()) <= 500, part.partition("\n")[0]
 
 
@@ -77,7 +80,7 @@ def test_the_readme_counts_the_papers(pages, tables, root):
     counts = re.findall(r"\d+", tables.papers.table(root / "docs/results").summary())
     sentence = re.search(r"Of \d+ papers[^.]*", pages[root / "README.md"])[0]
     assert re.findall(r"\d+", sentence) == counts
-    for page in "README.md", "docs/reproductions.md":
+    for page in "README.md", "docs/evidence.md":
         assert re.search(rf"The {counts[0]} papers \w+ {len(CATALOGUE)} method", pages[root / page])
 
 
@@ -89,3 +92,38 @@ def test_the_readme_is_short(pages, root):
 def test_the_page_of_monitors_starts_with_all_of_them(pages, root):
     listed = re.findall(r"^\|.*\| \[`(\w+)`\]", pages[root / "docs/monitors.md"], re.MULTILINE)
     assert sorted(listed) == sorted(x.name for x in plugins() if x.name.endswith("Monitor"))
+
+
+def test_the_index_leads_to_few_and_short_guides(pages, tables, root):
+    guides = {x.name: text for x, text in pages.items() if x.parent == root / "docs"}
+    assert {"index.md", *re.findall(r"\]\((\w+\.md)\)", guides["index.md"])} == guides.keys()
+    del guides["upgrading.md"]  # grows with each release, and has its own limit
+    assert len(guides) <= 17
+    assert sum(len(tables.INCLUDE.sub("", text).split()) for text in guides.values()) <= 29_000
+
+
+def test_links_name_existing_headings_also_outside_the_manual(pages, root):
+    others = (root / name / "README.md" for name in ("benchmarks", "examples", "tests"))
+    texts = pages | {x: x.read_text("utf-8") for x in (*root.glob("*.md"), *others)}
+    anchors = {
+        page: {re.sub(r"[^\w -]", "", x.lower()).replace(" ", "-") for x in headings}
+        for page, text in texts.items()
+        if (headings := re.findall(r"^#+ (.+)", text, re.M))
+    }
+    for page, text in texts.items():
+        for name, anchor in re.findall(r"\]\(([\w./]+\.md)?(?:#([\w-]+))?\)", text):
+            target = (page.parent / name).resolve() if name else page
+            assert anchor in anchors[target] if anchor else target.exists(), (page, name, anchor)
+
+
+def test_the_package_has_one_description(pages, root):
+    sentence = pages[root / "README.md"].splitlines()[2]
+    assert lightning_sgd.__doc__.splitlines()[0] == sentence
+    assert f'description = "{sentence[:-1]}"' in (root / "pyproject.toml").read_text("utf-8")
+    assert f"abstract: {sentence[:-1]}\n" in (root / "CITATION.cff").read_text("utf-8")
+
+
+def test_the_tested_lightning_is_the_pinned_one(pages, root):
+    (pinned,) = re.findall(r"^lightning==(.+)", (root / "constraints.txt").read_text(), re.M)
+    assert tuple(map(int, pinned.split(".")[:2])) == NEWEST_TESTED
+    assert all(pinned in pages[root / x] for x in ("README.md", "docs/compatibility.md"))

@@ -181,7 +181,7 @@ def test_a_checkout_without_links_builds_the_same_wheel(
         names = set(wheel.namelist())
         assert names == set(usual.namelist())
         wheel.extractall(tmp_path / "site")
-    guides = {f"lightning_sgd/{page}.md" for page in GUIDES.values()}
+    guides = {f"lightning_sgd/{page.partition('#')[0]}.md" for page in GUIDES.values()}
     assert {name for name in names if name.startswith("lightning_sgd/")} == guides | {
         Path(folder, file).relative_to(root).as_posix()
         for folder, _, files in os.walk(root / "lightning_sgd", followlinks=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import csv
 import json
 import re
 import runpy
@@ -21,6 +22,7 @@ from support.warm_python import finish, start
 
 import lightning_sgd
 from lightning_sgd._planning.round_costs import loss_range
+from lightning_sgd._run import preflight
 from lightning_sgd.catalogue import CATALOGUE
 from lightning_sgd.cli import main
 
@@ -46,9 +48,9 @@ def files(page):
 
 
 def configs(page):
-    """Find the lines to paste into a config; Kubernetes has configs of its own."""
+    """Find the lines to paste into a config."""
     code = blocks(page, "yaml")
-    return [x for x in code if x not in files(page).values() and "apiVersion" not in x]
+    return [x for x in code if x not in files(page).values()]
 
 
 def pages_with(find):
@@ -155,17 +157,25 @@ def test_the_tutorials_run_as_they_are_written(folder, monkeypatch):
     # Drawing takes longer than these few steps.
     monkeypatch.setattr("lightning_sgd.callbacks._monitoring.figures._rendered", lambda *_: b"")
     commands = [shlex.split(line) for line in re.findall(r"^\$ (.+)$", PAGES[page], re.MULTILINE)]
+    warned = folder / "warned.txt"
     for program, *words in commands:
         if program == "python":
             # Ranks are forked, because `popen` would run pytest again.
             fork = ["--trainer.strategy.start_method=fork"] if "ranks.yaml" in words else []
             monkeypatch.setattr(sys, "argv", [*words, *fork])
+            if fork:
+                monkeypatch.setattr(
+                    preflight, "rank_zero_info", lambda x, **_: warned.write_text(x)
+                )
             runpy.run_path(words[0], run_name="__main__")
         elif program == "lightning-sgd":
             assert words[0] == "report"
             assert all((folder / run / "metrics.csv").is_file() for run in words[1:])
     sys.modules.pop("digits")
     assert sum(program == "python" for program, *_ in commands) == 3
+    assert not warned.exists(), warned.read_text()
+    rows = csv.DictReader((folder / "runs/ranks/metrics.csv").read_text().splitlines())
+    assert max(float(row.get("comm/lr_factor") or 1) for row in rows) > 1
 
 
 @pytest.mark.ranks
@@ -173,7 +183,8 @@ def test_the_guide_to_a_slow_network_runs_on_two_nodes_as_it_is_written(folder, 
     page, printed = "docs/slow_network.md", []
     for name, code in (files("docs/start.md") | files(page)).items():
         (folder / name).write_text(code)
-    for command in re.findall(r"^\$ (.+)$", PAGES[page], re.MULTILINE):
+    steps = PAGES[page].partition("## Planning")[0]  # test_cli_plan.py runs the rest
+    for command in re.findall(r"^\$ (.+)$", steps, re.MULTILINE):
         if command.startswith("lightning-sgd"):
             main(command.split()[1:])
             printed.append(capsys.readouterr().out)

@@ -1,4 +1,4 @@
-"""``docs/patches.md`` lists every patch, and ``fit`` leaves none behind however it ends."""
+"""``docs/internals.md`` lists every patch, and ``fit`` leaves none behind however it ends."""
 
 from __future__ import annotations
 
@@ -41,7 +41,8 @@ ENDINGS = [
 @cache
 def listed():
     """Owner, attribute, who applies the patch, and for how long."""
-    page = (ROOT / "docs" / "patches.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "internals.md").read_text(encoding="utf-8")
+    page = page[page.index("## What the plug-ins patch") :]
     rows = (line.strip("| ").split(" | ") for line in page.splitlines() if line.startswith("| `"))
     return [
         (owner, name, plugin, duration)

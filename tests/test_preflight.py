@@ -62,6 +62,29 @@ def test_all_plugins_share_one_block_before_their_own_lines(tmp_path, caplog):
     assert ours[0].startswith(HEADING)
 
 
+@pytest.mark.parametrize(
+    ("versions", "count"),
+    [
+        ("2.5.2 2.5.5 2.6 2.6.0rc1 2.6.6 2.6.10 2.6.7.post0 2.6.6+site.9 2.6.7.dev0 unknown", 0),
+        ("2.7.0 2.7.0rc0 2.7.0.dev0 2.10.1 3.0", 1),
+    ],
+)
+def test_only_a_newer_minor_version_is_untested(versions, count):
+    for version in versions.split():
+        assert len(list(preflight.about_version("lightning", version))) == count, version
+
+
+@pytest.mark.usefixtures("verbose")
+def test_a_run_with_an_untested_lightning_says_so_and_trains(tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr("lightning.__version__", "2.7.0")
+    with caplog.at_level("INFO"):
+        run = trainer(tmp_path, callbacks=[RandomStates(), TailAveraging()], max_epochs=1)
+        run.fit(Regression(sgd), batches())
+    level, text = examined(caplog)["versions"]
+    assert (level, run.global_step) == ("warning", 7)
+    assert all(x in text for x in ("lightning 2.7.0", "patches private", "`lightning==2.6.*`"))
+
+
 @pytest.mark.parametrize("kind", [DataLoader, type("LibraryLoader", (DataLoader,), {})])
 @pytest.mark.usefixtures("verbose")
 def test_our_loader_is_recommended_only_in_place_of_a_plain_one(tmp_path, caplog, kind):

@@ -1,4 +1,4 @@
-"""What each method gained or cost in the studies: the table that opens ``docs/how_to_choose.md``."""
+"""What each method gained or cost in the studies: the table that opens ``docs/evidence.md``."""
 
 from __future__ import annotations
 

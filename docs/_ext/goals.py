@@ -17,16 +17,18 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 HEADER = ("Goal", "Add", "Gain", "Cost")
-LABELS, NETWORK, BACKDOORS, RARE_CASES, NO_SCHEDULE = HEADLINES = (
+LABELS, NETWORK, FAULTY_RANK, COLLAPSE, BACKDOORS = HEADLINES = (
     "Find wrong labels",
     "Train over a slow network",
+    "Find a faulty rank",
+    "Notice a collapse of features",
     "Screen a classifier for backdoors",
-    "Learn rare cases that have no label",
-    "Train without a schedule",
 )
 """The goals that the README repeats."""
 FULL_FLOPS = 2.3
 """Of a step of distilgpt2 with its frozen blocks and whole vocabulary, relative to the lab's."""
+BROKEN = "Post-norm transformer, no", "SimSiam without", "ReLU network, 150", "Collapsed"
+"""Beginnings of the runs in which ``benchmarks.feature_collapse`` provokes a collapse."""
 
 
 def column(file: Path, name: str, *first_cells: str) -> list[str]:
@@ -45,6 +47,7 @@ def rows(folder: Path) -> Iterator[list[str]]:
 
     yield _labels(folder)
     yield from _network(folder, results)
+    yield _faulty_rank(folder)
     rule, mean = (-results("byzantine", worst_attack(name)) for name in ("Filter", "Mean"))
     yield [
         "Survive a faulty worker",
@@ -52,20 +55,21 @@ def rows(folder: Path) -> Iterator[list[str]]:
         f"Loses {rule:.1f} points under the worst of ten attacks on IID data, where the mean loses {mean:.0f}",
         f"{points('byzantine', 'Filter', 'Mean')} points without an attack",
     ]
+    yield _collapse(folder)
     yield _backdoors(folder / "trigger_scan_held_out.md")
     ours, peer = (
         float(column(folder / "priority_workloads.md", "In steps", "Rare conditions", name)[0][:-1])
         for name in ("PrioritySampling", "Cluster-balanced")
     )
     yield [
-        RARE_CASES,
+        "Learn rare cases that have no label",
         "[`PrioritySampling`](methods/priority_sampling.md)",
         f"{ours:.1f}× fewer steps on constructed data with rare cases; cluster balancing gives {peer:.1f}×",
         "Slower steps; little gain on balanced data, none when fine-tuning a last block",
     ]
     over_last = points("mlp", "Tail averaging", "SGD, constant rate")
     yield [
-        NO_SCHEDULE,
+        "Train without a schedule",
         "[`TailAveraging`](methods/tail_averaging.md)",
         f"{over_last} points over the last weights at a constant learning rate",
         f"{points('mlp', 'Tail averaging', 'SGD')} points below a tuned schedule",
@@ -90,7 +94,7 @@ def _labels(folder: Path) -> list[str]:
         LABELS,
         "[`HardSampleMonitor`](hard_samples.md)",
         f"Average precision {ours:.2f} with 20% random labels; {cleanlab}",
-        f"[{math.floor(low)} to {math.ceil(high)}%](hard_samples.md#cost) more time per step",
+        f"[{math.floor(low)} to {math.ceil(high)}%](evidence.md#capturing-per-sample-losses) more time per step",
     ]
 
 
@@ -118,7 +122,7 @@ def _network(folder: Path, results: Results) -> Iterator[list[str]]:
         (
             f"{1 / max(sent):.0f} to {1 / min(sent):.0f}× fewer bytes. Fine-tuning 21M weights of distilgpt2 on two "
             f"CPU hosts at 100 Mbit/s and 20 ms reaches DDP's loss an estimated [{ddp / ours:.1f}× sooner]"
-            f"(network_lab.md#time-to-ddps-loss), and {peer / ours:.1f}× sooner than PowerSGD (two seeds, "
+            f"(evidence.md#time-to-ddps-loss), and {peer / ours:.1f}× sooner than PowerSGD (two seeds, "
             "timed with 0.5.0)"
         ),
         (
@@ -139,6 +143,39 @@ def _network(folder: Path, results: Results) -> Iterator[list[str]]:
         "[`drift_correction=True`](methods/local_sgd.md#skewed-data)",
         fewer(corrected),
         f"{loses(f'{corrected}, skewed')} points; 8 bytes of memory per parameter",
+    ]
+
+
+def _faulty_rank(folder: Path) -> list[str]:
+    runs = json.loads((folder / "faulty_ranks.json").read_text(encoding="utf-8"))
+    ddp = {
+        (x["fault"], x["rate"]): x["loss"] or math.inf for x in runs if x["num_byzantine"] is None
+    }
+    harmful = {key for key, loss in ddp.items() if loss > 1.1 * ddp["", 0]}
+    found = [x for x in runs if x["num_byzantine"] == 0 and (x["fault"], x["rate"]) in harmful]
+    clean = [x for x in runs if x["num_byzantine"] is not None and not x["fault"]]
+    named, accused = (
+        f"{sum(bool(x['named']) for x in each)} of {len(each)}" for each in (found, clean)
+    )
+    return [
+        FAULTY_RANK,
+        "[`ByzantineStrategy`](methods/byzantine.md) with its monitor",
+        f"Names the faulty rank for {named} simulated faults that raise DDP's loss over 10%",
+        f"Slower steps; {accused} clean runs accuse a rank (one model, which also set the thresholds)",
+    ]
+
+
+def _collapse(folder: Path) -> list[str]:
+    warns: dict[bool, list[bool]] = {True: [], False: []}
+    for file in (folder / "features_pairs.md", folder / "features_others.md"):
+        for run, finding in zip(column(file, "Run"), column(file, "Finding"), strict=True):
+            warns[run.startswith(BROKEN)].append(finding != "–")
+    broken, healthy = (f"{sum(each)} of {len(each)}" for each in warns.values())
+    return [
+        COLLAPSE,
+        "[`RankMonitor`](methods/rank_collapse.md#collapsed-features-and-dead-units)",
+        f"Warns in {broken} runs with collapsed features, and {healthy} healthy ones",
+        "Misses a partial collapse, and one that dropout hides",
     ]
 
 

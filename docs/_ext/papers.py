@@ -1,4 +1,4 @@
-"""One row per paper, with figures from the result files: the table that opens ``docs/reproductions.md``."""
+"""One row per paper, with figures from the result files: the verdicts in ``docs/evidence.md``."""
 
 from __future__ import annotations
 
@@ -198,7 +198,7 @@ HEADLINES = (
         *("priority_sampling", "Prioritization trains faster", "PrioritySampling"),
         Cell("{:.0f}, {:.0f} and {:.0f} steps to 84% on 1, 2 and 4 ranks", *_by_ranks("Priority")),
         Cell("Shuffling: {:.0f}, {:.0f} and {:.0f}", *_by_ranks("Shuffling")),
-        "Scaling is linear, but so is that of shuffling. The data is balanced, and the authors' rule is unknown.",
+        "The authors' rule is unknown. Ours scales linearly on this balanced data, but so does shuffling.",
     ),
     Headline(
         *("adversarial_training", "A sufficiently wide network", "AdversarialTraining"),
@@ -242,7 +242,7 @@ HEADLINES = (
             "DDP: {:.1f}%. Plain averaging: {:.1f}%",
             *map(of_study, ("DDP", "Local SGD every 32 steps")),
         ),
-        "The run has 12 rounds. A [longer one](clusters.md#accuracy) matches DDP.",
+        "The run has 12 rounds. A [longer one](experiments/local_sgd.md#a-longer-run-of-diloco) matches DDP.",
     ),
     Headline(
         *("overlap_local_sgd", "Overlapping communication", "OverlapLocalSGDStrategy"),

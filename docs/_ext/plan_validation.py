@@ -1,4 +1,4 @@
-"""The planner's step times beside those of the network lab: the last table of ``docs/plan.md``."""
+"""The planner's step times beside those of the network lab, for ``docs/evidence.md``."""
 
 from __future__ import annotations
 

@@ -47,6 +47,24 @@ HEADINGS = {
 }
 API_SECTIONS = (*CATALOGUE, *GROUPS, Group(title="Estimators", symbols=lightning_sgd.ESTIMATORS))
 SIGNS = {"works": "✓", "refused": "rejected", "": "–"}
+OWN_ROWS = {
+    "HardSampleMonitor": (
+        "hard_samples",
+        "Ranks samples by their loss during an ordinary run, so that wrong labels come first.",
+        ("label noise", "wrong labels"),
+    ),
+    "CommunicationMonitor": (
+        "slow_network",
+        "Measures how long ranks wait, names stragglers, and advises a strategy.",
+        ("straggler", "hang", "bandwidth"),
+    ),
+}
+"""Monitors that have a guide instead of a card: its name, their summary and their keywords."""
+OUTDATED_ROWS = {
+    "results/study_strategies.md": "Local SGD, int2|DDP with SGD",
+    "results/study_text_strategies.md": "(Overlap|Local SGD)(?!.*compensated)",
+}
+"""Rows that an earlier rounding produced, and their controls. Delete an entry after repeating its study."""
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -57,18 +75,20 @@ def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 def overview() -> str:
     """Make the README's tables of methods, one per kind."""
-    return "\n".join(
-        f"### {heading}\n\n"
-        + table(
-            ["Class", "What it does", "Keywords"],
-            ([_linked_classes(m), m.summary, ", ".join(m.keywords)] for m in methods),
-        )
-        for heading, methods in _by_kind().items()
+    rows = {heading: list(map(_overview_row, methods)) for heading, methods in _by_kind().items()}
+    rows["Monitors"][:0] = (
+        [f"[`{name}`](docs/{guide}.md)", summary, ", ".join(keywords)]
+        for name, (guide, summary, keywords) in OWN_ROWS.items()
     )
+    header = "Class", "What it does", "Keywords"
+    return "\n".join(f"### {heading}\n\n{table(header, x)}" for heading, x in rows.items())
 
 
-def _linked_classes(method: Method) -> str:
-    return f"[{_quoted(plugin.name for plugin in method.plugins)}]({method.card})"
+def _overview_row(method: Method) -> list[str]:
+    names = [plugin.name for plugin in method.plugins]
+    taken = {word for name in OWN_ROWS.keys() & names for word in OWN_ROWS[name][-1]}
+    link = f"[{_quoted(x for x in names if x not in OWN_ROWS)}]({method.card})"
+    return [link, method.summary, ", ".join(x for x in method.keywords if x not in taken)]
 
 
 def _by_kind() -> dict[str, list[Method]]:
@@ -110,7 +130,7 @@ def _source_file(value: Any) -> str:
 def gallery() -> str:
     """Make a table per kind, with each method's card, results, paper and example plot."""
     return "\n".join(
-        f"## {heading}\n\n" + table(["Method", "Example run"], map(_gallery_row, methods))
+        f"### {heading}\n\n" + table(["Method", "Example run"], map(_gallery_row, methods))
         for heading, methods in _by_kind().items()
     )
 
@@ -131,7 +151,7 @@ def compatibility(pairs: Mapping[str, Mapping[str, str]]) -> str:
             for feature, statuses in pairs.items()
             if not feature.startswith((SHARDING, PAIRS, COMBINATIONS)) and statuses.keys() & names
         )
-        parts.append(f"## {heading}\n\n{_quoted(names)}.\n\n{table(['Feature', heading], rows)}")
+        parts.append(f"### {heading}\n\n{_quoted(names)}.\n\n{table(['Feature', heading], rows)}")
     return "\n".join(parts)
 
 
@@ -267,8 +287,8 @@ def _api_row(name: str) -> list[str]:
 
 
 def reference() -> str:
-    """Make the API page of the HTML manual, which has full docstrings in place of the tables of :func:`api`."""
-    return "# API reference\n\n" + "\n".join(
+    """Make the full docstrings that the HTML manual has in place of the tables of :func:`api`."""
+    return "\n".join(
         f"## {record.title}\n\n" + "\n".join(map(_autodoc, record.symbols))
         for record in API_SECTIONS
     )
@@ -333,6 +353,8 @@ def refreshed(page: Path) -> str:
         opening, source, closing = match.groups()
         generate = GENERATED.get(source)
         text = generate() if generate else (page.parent / source).read_text(encoding="utf-8")
+        if source in OUTDATED_ROWS:
+            text = re.sub(rf"^\| (?:{OUTDATED_ROWS[source]}).*\n", "", text, flags=re.M)
         return f"{opening}\n{text.strip()}\n\n{closing}"
 
     return INCLUDE.sub(fill, page.read_text(encoding="utf-8"))

@@ -165,6 +165,7 @@ CLAIMS = (
                 is_control=True,
             ),
         ),
+        untestable="Zhou and Gao's priority rule is unknown, so these figures are for another one",
     ),
     Claim(
         "priority_sampling",

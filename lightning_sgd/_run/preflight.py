@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+import re
+import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from textwrap import fill
@@ -15,6 +17,7 @@ from torch.optim.lr_scheduler import SequentialLR
 from torch.utils.data import DataLoader
 
 from lightning_sgd._inputs.validation import expect
+from lightning_sgd._lightning.namespaces import STANDALONE, is_standalone
 from lightning_sgd._run._message import WIDTH, is_verbose
 from lightning_sgd._run.checks import check_folders
 from lightning_sgd._run.length import num_training_epochs, num_training_steps, steps_per_batch
@@ -33,6 +36,7 @@ if TYPE_CHECKING:
 Level: TypeAlias = Literal["ok", "warning", "problem"]
 
 HEADING = "lightning-sgd, before the first step:"
+NEWEST_TESTED = 2, 6
 PATIENCE = 600.0
 """Seconds for which a rank waits here for the others, which may still prepare their data."""
 ENOUGH_LOOKS = 3
@@ -88,11 +92,22 @@ def examine_run(trainer: Trainer) -> Iterator[Finding]:
     # The collectives come first: all ranks come here, whatever they find below.
     yield _about_batches(trainer)
     check_folders(trainer)
+    package = STANDALONE if is_standalone(trainer) else "lightning"
+    yield from about_version(package, sys.modules[package].__version__)
     yield from examine_settings(trainer)
     # Only for users who have chosen a plug-in that deals with resuming; `lightning-sgd doctor` always checks.
     if _is_ours(trainer.strategy) or about_random_states(trainer).level == "ok":
         yield about_position(CombinedLoader(trainer.train_dataloader).flattened)
         yield about_random_states(trainer)
+
+
+def about_version(package: str, installed: str) -> Iterator[Finding]:
+    """Warn of a minor version of Lightning that is newer than the tested ones."""
+    if tuple(map(int, re.findall(r"\d+", installed)[:2])) > NEWEST_TESTED:
+        tested = ".".join(map(str, NEWEST_TESTED))
+        text = f"lightning-sgd patches private parts of Lightning, and is tested up to {tested}"
+        remedy = f"upgrade lightning-sgd, or install `{package}=={tested}.*`"
+        yield Finding("warning", "versions", f"{package} {installed} is untested: {text}; {remedy}")
 
 
 def examine_settings(trainer: Trainer) -> Iterator[Finding]:

@@ -16,8 +16,8 @@ Many published methods are a pre-aggregation, a rule and a setting of the strate
 - MultiKrum(num_selected=1): Krum. Repeated Krum, then MeaMed on the chosen rows: Bulyan.
 - MinMax(by_sum=True): the attack min-sum. OptimalFactor(rule, "ipm"): fall of empires with the best factor.
 
-Worker momentum is ``worker_momentum`` of :class:`~lightning_sgd.ByzantineStrategy`. ``docs/aggregation.md`` says where
-ours differ from the papers.
+Worker momentum is ``worker_momentum`` of :class:`~lightning_sgd.ByzantineStrategy`.
+``docs/experiments/byzantine.md`` says where ours differ from the papers.
 """
 
 from lightning_sgd.aggregation._aggregator import (

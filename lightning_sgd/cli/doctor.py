@@ -15,7 +15,13 @@ import torch
 from packaging.version import InvalidVersion, Version
 
 from lightning_sgd._lightning.namespaces import is_instance
-from lightning_sgd._run.preflight import Finding, Level, about_position, about_random_states
+from lightning_sgd._run.preflight import (
+    Finding,
+    Level,
+    about_position,
+    about_random_states,
+    about_version,
+)
 from lightning_sgd._system.terminal import console as terminal
 from lightning_sgd._system.terminal import printable
 from lightning_sgd.catalogue import plugins
@@ -65,6 +71,7 @@ def examine_machine() -> Iterator[Finding]:
     names = ("torch", "lightning", "lightning-sgd")
     versions = [f"python {platform.python_version()}", *(f"{n} {version(n)}" for n in names)]
     yield Finding("ok", "versions", ", ".join(versions))
+    yield from about_version("lightning", version("lightning"))
     yield about_lightning(version("lightning"))
     yield from about_torch(version("torch"))
     yield _about_gpus()

@@ -25,11 +25,12 @@ UNLIMITED = 10_000
 """Columns; wider than every table."""
 GUIDES = {
     "HardSampleMonitor": "hard_samples",
-    "CommunicationMonitor": "communication_monitor",
+    **dict.fromkeys(("CommunicationMonitor", "communication_monitor"), "slow_network"),
     **dict.fromkeys(("ethernet", "slow network", "bandwidth", "local_sgd_int2"), "slow_network"),
-    **dict.fromkeys(("int1", "int2", "int4", "int8", "ranks_per_replica", "FSDP2"), "clusters"),
-    "SIGTERM": "preemption",
-    "param_groups": "parameter_groups",
+    **dict.fromkeys(("int1", "int2", "int4", "int8"), "strategies#Compression"),
+    **dict.fromkeys(("clusters", "ranks_per_replica", "FSDP2"), "strategies#Replicas"),
+    **dict.fromkeys(("preemption", "SIGTERM"), "checkpoints#Preemption"),
+    **dict.fromkeys(("param_groups", "parameter_groups"), "command_line#Parameter groups"),
     **dict.fromkeys(("RandomStates", "ResumableDataLoader", "export_checkpoint"), "checkpoints"),
     **{
         name: "aggregation"
@@ -38,7 +39,7 @@ GUIDES = {
         for name in group.symbols
     },
 }
-"""Names that a page of the manual explains, and no card. ``pyproject.toml`` lists these pages."""
+"""Names that a page of the manual or its section explains, and no card. ``pyproject.toml`` lists these pages."""
 
 
 def print_methods(kind: Kind | None = None, as_json: bool = False) -> None:
@@ -142,7 +143,10 @@ def print_card(name: str) -> None:
         return
     if guide:  # beside the folder of cards, in a checkout and in a wheel
         folder = Path(str(files("lightning_sgd") / "cards")).resolve().parent
-        text = (folder / f"{guide}.md").read_text(encoding="utf-8")
+        page, _, section = guide.partition("#")
+        text = (folder / f"{page}.md").read_text(encoding="utf-8")
+        if section:
+            text = text[text.index(f"\n## {section}\n") + 2 :].partition("\n## ")[0]
     else:
         text = read_card(matches[0] if matches else named_method(name))
     out = console()

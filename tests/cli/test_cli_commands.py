@@ -176,17 +176,26 @@ def test_a_card_is_shown_by_any_name_of_its_method(output, name):
     ("name", "title"),
     [
         ("HardSampleMonitor", "Finding wrong labels"),
-        ("communicationmonitor", "CommunicationMonitor"),
+        ("communicationmonitor", "My network is slow"),
+        ("communication_monitor", "My network is slow"),
+        ("parameter_groups", "Parameter groups"),
+        ("clusters", "Replicas"),
         ("RandomStates", "Checkpoints"),
         ("param_groups", "Parameter groups"),
-        ("int2", "Clusters"),
-        ("preemption", "Signals and preemption"),
+        ("int2", "Compression"),
+        ("preemption", "Preemption"),
         ("Krum", "Robust aggregation"),
         ("PrioritySampling", "Prioritized SGD"),
     ],
 )
 def test_a_class_with_a_guide_is_explained_by_it(output, name, title):
     assert title in "".join(output("explain", name).splitlines()[:2])
+
+
+def test_a_section_of_a_guide_comes_with_its_subsections_alone(output):
+    shown = output("explain", "SIGTERM")
+    assert "The grace period" in shown
+    assert "Editing a checkpoint" not in shown
 
 
 def test_the_page_of_every_plugin_names_it(output):

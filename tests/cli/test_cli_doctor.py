@@ -95,6 +95,13 @@ def test_malicious_and_unsafe_releases_of_lightning_are_named(installed, level, 
     assert remedy in finding.text
 
 
+def test_an_untested_lightning_is_a_warning(doctor, monkeypatch):
+    monkeypatch.setattr("lightning_sgd.cli.doctor.version", lambda name: "2.14.0")
+    found, code = doctor()
+    assert (found["versions"][0], code) == ("warning", 0)
+    assert found["versions"][1].startswith("lightning 2.14.0 is untested")
+
+
 def test_a_malicious_release_ends_with_exit_code_1(doctor, monkeypatch):
     monkeypatch.setattr("lightning_sgd.cli.doctor.version", lambda name: "2.6.3")
     found, code = doctor()

@@ -403,7 +403,7 @@ def test_the_table_of_clusters_is_up_to_date(root, monkeypatch):
 
 def test_the_page_shows_what_the_command_prints(command, capsys, monkeypatch, root):
     monkeypatch.setenv("COLUMNS", "80")
-    page = (root / "docs/plan.md").read_text()
+    page = (root / "docs/slow_network.md").read_text()
     words, shown = re.search(
         r"\$ lightning-sgd plan (--samples[^$]*?)\n(Setting[^`]*)```", page
     ).groups()

@@ -63,7 +63,7 @@ def test_the_table_of_published_results(status, script, root, capsys, monkeypatc
     claims = [claim for claim in reproduce.CLAIMS if claim.script == "mass_rates"]
     monkeypatch.setattr(reproduce, "CLAIMS", claims[:1])
     assert status("MaSS") == 0
-    lines = (root / "docs/reproductions.md").read_text().splitlines()
+    lines = (root / "docs/evidence.md").read_text().splitlines()
     row = next(line for line in lines if "`mass_rates`" in line)
     found = row.split("|")[3].partition(" (`")[0].strip()
     for file in ("claims.md", "claims.html"):

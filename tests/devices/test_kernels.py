@@ -1,4 +1,4 @@
-"""The strategies keep to the counts of ``docs/hardware.md``."""
+"""The strategies keep to the counts of ``docs/evidence.md``."""
 
 from importlib import import_module
 

@@ -1,4 +1,4 @@
-"""The host waits for the device no more often than ``docs/hardware.md`` says, whatever the size of the model."""
+"""The host waits for the device no more often than ``docs/internals.md`` says, whatever the size of the model."""
 
 from __future__ import annotations
 

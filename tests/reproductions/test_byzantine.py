@@ -150,4 +150,4 @@ def rows(path):
     ],
 )
 def test_the_page_shows_the_numbers_that_the_commands_made(name):
-    assert set(rows(f"docs/results/{name}.md")) <= set(rows("docs/aggregation.md"))
+    assert set(rows(f"docs/results/{name}.md")) <= set(rows("docs/experiments/byzantine.md"))

@@ -109,7 +109,8 @@ def test_there_is_no_verdict_without_results(tmp_path):
 
 
 def test_an_untestable_claim_keeps_its_figures_and_gets_no_verdict(root):
-    (claim,) = (claim for claim in claims.CLAIMS if claim.untestable)
+    headline, claim = (claim for claim in claims.CLAIMS if claim.untestable)
+    assert headline.untestable == claim.untestable
     judgement = claim.judge_results(root / "docs/results")
     assert (judgement.verdict, judgement.reason) == ("no verdict", claim.untestable)
     assert "times fewer steps" in judgement.found

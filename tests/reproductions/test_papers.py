@@ -1,4 +1,4 @@
-"""The table that opens ``docs/reproductions.md``: one row per paper, each from a public class by a named command."""
+"""The verdicts in ``docs/evidence.md``: one row per paper, each from a public class by a named command."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_every_row_runs_its_public_class(papers, root):
 def test_exactly_the_misses_have_a_cause(papers, root):
     for row in papers.HEADLINES:
         verdict = row.claim.judge_results(root / "docs/results").verdict
-        assert verdict != "no verdict"
+        assert (verdict == "no verdict") == (row.method == "priority_sampling")
         assert bool(row.cause) == (verdict != "reproduced"), row.plugin
 
 

@@ -229,6 +229,8 @@ class Waiting:
     def shortest_period(self, allowed: float) -> int | None:
         """Return the shortest period for which a rank waits no longer than allowed; ``None`` if there is none.
 
+        **This advice is withdrawn**, because it ignores the loss. Use ``lightning-sgd plan``.
+
         Args:
             allowed: Seconds per step [w].
 
@@ -291,7 +293,8 @@ def waiting_times(
 def longest_period(num_steps: float, num_ranks: int) -> int:
     """Return the longest period for which Local SGD is proven to gain as much from every rank as parallel SGD, √(T/n).
 
-    That is an order of magnitude: constants of the objective are left out.
+    That is an order of magnitude: constants of the objective are left out. **This advice is withdrawn**, because such
+    periods raised the loss in our runs. Use ``lightning-sgd plan``.
 
     Args:
         num_steps: Steps of the training [T].
@@ -311,7 +314,7 @@ def list_choices(
 
     That is DDP, whose gradients are exact; then Local SGD; then gossip, which holds ranks together where Local SGD
     would need too long a period; then averages that arrive a round late. In all but DDP, ranks wait for a tenth of a
-    step at most.
+    step at most. **This advice is withdrawn**, because it ignores the loss. Use ``lightning-sgd plan``.
 
     Args:
         times: By strategy, from :func:`waiting_times`.
