@@ -23,11 +23,6 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 import torch
 import torch._dynamo  # optimizers import it, which is not to be measured
-from checkpoint_memory import (  # type: ignore[import-not-found]  # beside this script
-    M_MMAP_THRESHOLD,
-    reset_peak,
-    resident,
-)
 from lightning.fabric.plugins.environments.lightning import find_free_network_port
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.strategies import DDPStrategy
@@ -35,6 +30,11 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
 from benchmarks._shared import argument_parser, command, publish, silence, table_head
+from benchmarks.checkpoint_memory import (
+    M_MMAP_THRESHOLD,
+    reset_peak,
+    resident,
+)
 from lightning_sgd import (
     ByzantineStrategy,
     GossipPGAStrategy,

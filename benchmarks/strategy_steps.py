@@ -20,11 +20,6 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 import torch
 import torch._dynamo  # optimizers import it, which is not to be measured
-from checkpoint_memory import (  # type: ignore[import-not-found]  # beside this script
-    M_MMAP_THRESHOLD,
-    reset_peak,
-    resident,
-)
 from lightning.fabric.plugins.environments.lightning import find_free_network_port
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.strategies import DDPStrategy, StrategyRegistry
@@ -32,6 +27,11 @@ from torch import Tensor, nn
 
 import lightning_sgd as sgd
 from benchmarks._shared import argument_parser, command, publish, silence, table_head
+from benchmarks.checkpoint_memory import (
+    M_MMAP_THRESHOLD,
+    reset_peak,
+    resident,
+)
 from lightning_sgd._system.processes import START_METHOD
 
 NARROW, NUM_TOKENS, WARMUP, CYCLE = 8, 32, 2, 6
