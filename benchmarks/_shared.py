@@ -15,7 +15,7 @@ import warnings
 from collections.abc import Iterable
 from io import StringIO
 from pathlib import Path
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 import torch
 from rich.box import MARKDOWN
@@ -24,7 +24,7 @@ from rich.console import Console
 import lightning_sgd
 from lightning_sgd._system.terminal import speak_to_any_terminal
 
-if lightning_sgd.TYPE_CHECKING:
+if TYPE_CHECKING:
     from rich.table import Table
 
 

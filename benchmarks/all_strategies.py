@@ -16,6 +16,8 @@ from typing import Any
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
+from typing import TYPE_CHECKING
+
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.strategies import DDPStrategy
@@ -26,7 +28,7 @@ from benchmarks._shared import argument_parser, markdown, publish
 from lightning_sgd._run.protocols import CountsTraffic
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
 
-if lightning_sgd.TYPE_CHECKING:
+if TYPE_CHECKING:
     import argparse
 
 WARM_UP, BATCH_SIZE = 10, 64

@@ -30,11 +30,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
 from benchmarks._shared import argument_parser, command, publish, silence, table_head
-from benchmarks.checkpoint_memory import (
-    M_MMAP_THRESHOLD,
-    reset_peak,
-    resident,
-)
+from benchmarks.checkpoint_memory import M_MMAP_THRESHOLD, reset_peak, resident
 from lightning_sgd import (
     ByzantineStrategy,
     GossipPGAStrategy,

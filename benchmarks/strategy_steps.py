@@ -27,11 +27,7 @@ from torch import Tensor, nn
 
 import lightning_sgd as sgd
 from benchmarks._shared import argument_parser, command, publish, silence, table_head
-from benchmarks.checkpoint_memory import (
-    M_MMAP_THRESHOLD,
-    reset_peak,
-    resident,
-)
+from benchmarks.checkpoint_memory import M_MMAP_THRESHOLD, reset_peak, resident
 from lightning_sgd._system.processes import START_METHOD
 
 NARROW, NUM_TOKENS, WARMUP, CYCLE = 8, 32, 2, 6
