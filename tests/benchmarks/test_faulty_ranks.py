@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import json
+import re
 
 import pytest
 
@@ -19,7 +20,7 @@ def test_the_card_summarizes_the_published_runs(lab, root):
     results = dict(zip(lab.settings(), runs, strict=True))
     for name, text in lab.tables(results).items():
         published = (root / f"docs/results/{name}.md").read_text("utf-8")
-        assert published.strip().partition("\n\n")[0] == text
+        assert re.fullmatch(re.escape(text) + r"\n(\nlightning-sgd .+ ran on .+\n)?", published)
     limit = 1.1 * results[lab.Setting(None)]["loss"]
     ddp = {s: x["loss"] for s, x in results.items() if s.num_byzantine is None and s.fault}
     harmful = [s for s, loss in ddp.items() if loss is None or loss > limit]
