@@ -1,4 +1,4 @@
-"""Checkpoints of 0.2.0 to 0.5.0 keep resuming: recorders, drift, ``keep_average``, rounds, loss factors and loads.
+"""Checkpoints of 0.2.0 to 0.6.0 keep resuming, with the state that each of these releases added.
 
 ``middle.ckpt`` lies inside an epoch, a round and a measurement interval; ``end.ckpt`` is that release's uninterrupted
 run at its end.
@@ -9,6 +9,7 @@ from __future__ import annotations
 import shutil
 from dataclasses import dataclass, field, replace
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -29,11 +30,14 @@ from support.watching import assert_equal
 from torch.nn.utils import parameters_to_vector
 
 from lightning_sgd import (
+    ByzantineMonitor,
+    ByzantineStrategy,
     CriticalBatchSizeMonitor,
     GossipPGAStrategy,
     HardSampleMonitor,
     LocalSGDStrategy,
     OverlapLocalSGDStrategy,
+    RankMonitor,
     TailAveraging,
     TailIndexMonitor,
 )
@@ -62,6 +66,23 @@ class WithFactors(Regression):
         output = self.net(batch[0])
         error, penalty = (output - batch[1]).square().sum(), output.abs().sum()
         return (0.7 * error + 0.003 * (1 + self.global_step) * penalty) / len(output)
+
+
+class WithFailedSamples(Regression):
+    """Samples whose first feature is large have an infinite loss, but a finite gradient."""
+
+    def training_step(self, batch, batch_idx):
+        errors = (self.net(batch[0]) - batch[1]).square().sum(1)
+        return (errors + torch.where(batch[0][:, 0] > 1.5, torch.inf, 0.0)).mean()
+
+
+class WithFaultyRank(Regression):
+    """Rank 1 has gradients that are not finite, before ``middle.ckpt`` and after it."""
+
+    def training_step(self, batch, batch_idx):
+        loss = super().training_step(batch, batch_idx)
+        is_faulty = self.global_rank == 1 and self.global_step in (9, 15, 28)
+        return loss * torch.nan if is_faulty else loss
 
 
 class RollsBack(Callback):
@@ -155,6 +176,23 @@ OF_0_5_0 = {
     "local_sgd-loads": Case(RollsBack, partial(LOCAL, outer_optimizer="nesterov")),
 }
 CASES |= {name: replace(case, release="58f51b58") for name, case in OF_0_5_0.items()}
+OF_0_6_0 = {
+    "local_sgd-int4-blocks": Case(strategy=partial(LOCAL, compression="int4")),
+    "local_sgd-int2-feedback": Case(
+        strategy=partial(LOCAL, compression="int2", lr_compensation=True), optimizer=ADAM
+    ),
+    "overlap_local_sgd-int1-feedback": Case(strategy=partial(DELAYED, compression="int1")),
+    "byzantine-faults": Case(
+        partial(ByzantineMonitor, every_n_steps=8, max_overhead=None),
+        ByzantineStrategy,
+        WithFaultyRank,
+    ),
+    "rank-features": Case(
+        partial(RankMonitor, min_side=4, **MEASURED), module=NormalizedRegression
+    ),
+    "hard_samples-failures": Case(partial(HardSampleMonitor, **MEASURED), module=WithFailedSamples),
+}
+CASES |= {name: replace(case, release="e640632b") for name, case in OF_0_6_0.items()}
 each_case = pytest.mark.parametrize(
     "name",
     [pytest.param(x, marks=[pytest.mark.ranks] if CASES[x].strategy else []) for x in CASES],
@@ -173,7 +211,8 @@ class Save(Callback):
 def train(case, folder, resume=None, saver=Save):
     num_ranks = 2 if case.strategy else 1
     seed_everything(0, verbose=False)
-    with using_clock(stopped_clock):
+    # The log of faults names hosts.
+    with using_clock(stopped_clock), patch("socket.gethostname", return_value="localhost"):
         try:
             trainer(
                 folder,
@@ -215,6 +254,8 @@ def test_a_checkpoint_loads_whole(name, stored, tmp_path):
     train(case, tmp_path, stored / "middle.ckpt", SaveLoaded)
     for rank in expected.get(KEY, {}).get("ranks", []):
         del rank[KEY]["random"]  # applied only at the first batch
+        if name in OF_0_6_0:
+            continue
         for sums in rank[KEY].get("own", {}).get("lr_sums", []):  # with the gain of the quantizer
             sums[:] = min(sums[3] / sums[2], 1) ** 2 * sums[0], sums[1]
         if old := rank[KEY].get("reloads"):  # the rest served thresholds that no longer exist
@@ -234,11 +275,12 @@ def hypotheses_of(state):
 
 @each_case
 def test_a_checkpoint_resumes_to_what_the_release_reached(name, stored, tmp_path, monkeypatch):
-    round_as_in_0_5_0(monkeypatch)
+    if name not in OF_0_6_0:
+        round_as_in_0_5_0(monkeypatch)
     train(CASES[name], tmp_path, stored / "middle.ckpt")
     ours, expected = (content(place / "end.ckpt") for place in (tmp_path, stored))
     middle = content(stored / "middle.ckpt")
-    if "int2" in name:  # today's estimator of the factor assumes an unbiased scale
+    if name in OF_0_5_0 and "int2" in name:  # today's factor assumes an unbiased scale
         now, then, before = (
             parameters_to_vector(x["state_dict"].values()) for x in (ours, expected, middle)
         )
