@@ -218,7 +218,8 @@ def main() -> None:
     args = parser.parse_args()
     speak_to_any_terminal()
     if find_spec("torchft") is None:
-        print("Skipped: needs torchft. On Linux, `pip install 'lightning-sgd[elastic]'`.")
+        print("Skipped: needs torchft, which `pip install 'lightning-sgd[elastic]'` installs")
+        print("on x86-64 Linux with Python 3.13 or older.")
         sys.exit(0 if args.quick else 1)
     os.environ.setdefault("RUST_LOG", "warn")  # or torchft logs every connection
     for module in ("torchft", "torch._dynamo", "sklearn.datasets", "lightning_sgd.cli.training"):

@@ -46,8 +46,9 @@ def import_torchft() -> Any:
         import torchft.coordination
     except ImportError as error:
         raise ImportError(
-            f"ElasticLocalSGDStrategy needs torchft, which cannot be imported ({error}). Install it on Linux with "
-            "`pip install 'lightning-sgd[elastic]'`."
+            f"ElasticLocalSGDStrategy needs torchft, which cannot be imported ({error}). "
+            "`pip install 'lightning-sgd[elastic]'` installs it on x86-64 Linux with Python 3.13 or older. "
+            "Elsewhere it has no wheel: also run `pip install 'torchft==0.2.*'`, which needs Rust and protoc."
         ) from error
     finally:
         if is_quiet:

@@ -16,7 +16,11 @@ from packaging.requirements import Requirement
 from lightning_sgd._lightning.checkpoints import read_checkpoint
 from lightning_sgd._lightning.signals import sigterm_exception
 
-DEPENDENCIES = {each.name: each for each in map(Requirement, requires("lightning-sgd"))}
+
+def declared(package, name, **environment):
+    """The requirements of a package on another that apply in an environment."""
+    requirements = (x for x in map(Requirement, requires(package)) if x.name == name)
+    return [x for x in requirements if not x.marker or x.marker.evaluate(environment)]
 
 
 @pytest.mark.parametrize("takes_no_argument", [False, True])
@@ -27,9 +31,31 @@ def test_sigterm_has_our_exit_code(monkeypatch, takes_no_argument):
     assert (type(exception), exception.code, exception.args) == (SIGTERMException, 143, (143,))
 
 
-def test_the_extras_that_the_command_line_requires_are_installed_with_the_package():
-    installed = Requirement(lightning.pytorch.cli._JSONARGPARSE_SIGNATURES_AVAILABLE.requirement)
-    assert DEPENDENCIES["jsonargparse"].extras >= installed.extras | {"jsonnet"}  # master adds it
+@pytest.mark.parametrize(
+    ("platform", "machine", "has_jsonnet_wheel"),
+    [
+        ("linux", "x86_64", True),
+        ("linux", "aarch64", False),
+        ("darwin", "arm64", True),
+        ("win32", "AMD64", True),
+        ("win32", "ARM64", False),
+    ],
+)
+def test_the_package_installs_the_extras_of_lightning_cli(platform, machine, has_jsonnet_wheel):
+    ours = declared(
+        "lightning-sgd", "jsonargparse", sys_platform=platform, platform_machine=machine
+    )
+    extras = {extra for each in ours for extra in each.extras}
+    checked = Requirement(lightning.pytorch.cli._JSONARGPARSE_SIGNATURES_AVAILABLE.requirement)
+    assert extras >= checked.extras
+    assert ("jsonnet" in extras) == has_jsonnet_wheel  # Lightning's master checks for it too
+
+
+def test_the_package_admits_no_jsonargparse_that_lightning_excludes():
+    ours, *_ = declared("lightning-sgd", "jsonargparse")
+    (theirs,) = declared("lightning", "jsonargparse", extra="pytorch-extra")
+    versions = [f"{major}.{minor}" for major in (4, 5, 6) for minor in range(100)]
+    assert set(ours.specifier.filter(versions)) <= set(theirs.specifier.filter(versions))
 
 
 class Payload:
