@@ -81,10 +81,11 @@ def test_the_command_prints_its_version(monkeypatch, capsys):
     assert lightning_sgd.__version__ in capsys.readouterr().out
 
 
-def after_command(words, question):
+def after_command(words, question, before="pass"):
     """Run the command in a new process, and print the value of an expression at its end."""
     code = (
-        f"import gc, sys; sys.argv = ['bin/lightning-sgd', *{words}]; from lightning_sgd.cli import main\n"
+        f"import gc, sys; sys.argv = ['bin/lightning-sgd', *{words}]\n{before}\n"
+        "from lightning_sgd.cli import main\n"
         "try: main()\n"
         f"finally: print({question})"
     )
@@ -111,9 +112,15 @@ def test_the_page_of_a_run_is_made_without_torch(tmp_path):
 
 
 @pytest.mark.ranks
-def test_garbage_is_collected_after_the_imports_of_the_command():
-    state = "gc.isenabled(), gc.get_freeze_count() > 0"
-    assert after_command(["inspect", "--help"], state) == "True True"
+def test_garbage_is_collected_after_the_imports_of_the_command_and_they_are_freed_at_exit():
+    # A cycle like those of an extension's types, which reports it as a leak unless it is freed.
+    cycle = (
+        "import os\n"
+        "cycle = type('Cycle', (), {'__del__': lambda _, write=os.write: write(1, b'freed')})()\n"
+        "cycle.itself = cycle"
+    )
+    state = "gc.isenabled(), gc.get_freeze_count() > 0, end=' ', flush=True"
+    assert after_command(["inspect", "--help"], state, before=cycle) == "True True freed"
 
 
 def test_the_collector_of_other_programs_is_left_alone():

@@ -1,5 +1,6 @@
 """The ``lightning-sgd`` subcommands, defined here so that some can run without importing torch."""
 
+import atexit
 import gc
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -62,6 +63,8 @@ def fast_imports(argv: Sequence[str]) -> Iterator[None]:
     finally:
         gc.freeze()
         gc.enable()
+        # Python would never free frozen objects, which extensions such as Triton report as leaks.
+        atexit.register(gc.unfreeze)
 
 
 def _is_ours(argv: Sequence[str]) -> bool:

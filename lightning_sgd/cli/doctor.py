@@ -26,6 +26,7 @@ from lightning_sgd._system.terminal import console as terminal
 from lightning_sgd._system.terminal import printable
 from lightning_sgd.catalogue import plugins
 from lightning_sgd.cli.errors import UsageError
+from lightning_sgd.cli.installation import about_parser
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
@@ -52,7 +53,13 @@ def examine(config: str | None = None, dry_run: bool = True) -> None:
         SystemExit: With code 1 if there is a problem.
     """
     console, problems = terminal(), 0
-    for finding in [*examine_machine(), *(examine_config(config, dry_run) if config else ())]:
+    parser = about_parser()
+    findings = [*examine_machine(), parser]
+    if config and parser.level != "problem":
+        findings += examine_config(config, dry_run)
+    elif config:
+        findings.append(Finding("warning", "config", "skipped, since it needs LightningCLI"))
+    for finding in findings:
         style = STYLES[finding.level]
         console.print(f"[{style}]{finding.level:8}[/]", end=" ")
         console.print(

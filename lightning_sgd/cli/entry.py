@@ -41,7 +41,12 @@ def main(args: Sequence[str] | None = None) -> None:
         # working directory hides a library.
         sys.path.append(str(Path.cwd()))
     try:
-        if _command(words) in TRAINING_COMMANDS:
+        command = _command(words)
+        if command in (*TRAINING_COMMANDS, "scan", "study"):
+            from lightning_sgd.cli.installation import check_parser
+
+            check_parser()
+        if command in TRAINING_COMMANDS:
             from lightning_sgd.cli.training import CommandLine
 
             if args is None:

@@ -6,11 +6,15 @@ import re
 import select
 import socket
 import sys
+from importlib.metadata import Distribution
 
 import pytest
 import torch
 import yaml
+from jsonargparse import ArgumentParser
 from lightning.pytorch import Trainer
+from packaging.requirements import Requirement
+from support import descent
 
 from lightning_sgd import ByzantineStrategy, GossipPGAStrategy, LocalSGDStrategy
 from lightning_sgd.cli import main
@@ -65,11 +69,66 @@ def config(tmp_path):
 def test_every_line_says_what_was_examined_and_the_versions_are_those_installed(doctor):
     found, code = doctor()
     old_torch = ["torch"] * (torch.__version__ < "2.10")
-    assert list(found) == ["versions", "advisories", *old_torch, "GPU", "shared memory"]
+    machine = ["versions", "advisories", *old_torch, "GPU", "shared memory"]
+    assert list(found) == [*machine, "LightningCLI"]
+    assert found["LightningCLI"][0] == "ok"
     assert re.search(
         r"python [\d.]+, torch \S+, lightning \S+, lightning-sgd \S+", found["versions"][1]
     )
     assert code == 0
+
+
+@pytest.fixture
+def jsonargparse_5(monkeypatch):
+    """The version that is reported as installed; the code stays that of 4."""
+    real = Distribution.version.fget
+    version = property(lambda self: "5.0.0" if self.name == "jsonargparse" else real(self))
+    monkeypatch.setattr(Distribution, "version", version)
+
+
+@pytest.fixture
+def without_add_instantiator(monkeypatch):
+    """The method that LightningCLI calls, and that jsonargparse 5.0 has removed."""
+    for base in ArgumentParser.__mro__:
+        if "add_instantiator" in vars(base):
+            monkeypatch.delattr(base, "add_instantiator")
+
+
+@pytest.mark.usefixtures("jsonargparse_5", "without_add_instantiator")
+def test_an_unusable_jsonargparse_gets_one_line_with_its_cure(doctor, complaint, config):
+    found, code = doctor("--config", config())
+    level, text = found["LightningCLI"]
+    assert (level, code, found["config"][0]) == ("problem", 1, "warning")
+    assert "cannot use jsonargparse 5.0.0 (AttributeError: " in text
+    cure = Requirement(re.search(r'run `pip install "(.+)"`$', text)[1])
+    assert list(cure.specifier.filter(["4.43.0", "4.53.0", "5.0.0"])) == ["4.53.0"]
+    assert (cure.name, cure.extras) == ("jsonargparse", {"signatures"})
+    assert complaint("fit", "--config", config()) == text
+    assert complaint("predict", "--config", config()) == text
+    assert complaint("scan", "--config", config(), "--ckpt_path", "last.ckpt") == text
+    assert complaint("study", "defaults") == text
+
+
+@pytest.mark.usefixtures("jsonargparse_5")
+def test_a_version_of_jsonargparse_alone_rejects_nothing(doctor, fit):
+    found, code = doctor()
+    assert (found["LightningCLI"][0], code) == ("warning", 0)
+    fit("--trainer.max_steps", 1)
+    assert descent.Witness.lr is not None
+
+
+@pytest.mark.usefixtures("without_add_instantiator")
+def test_doctor_tries_the_parser_whatever_its_version(doctor):
+    found, code = doctor()
+    level, text = found["LightningCLI"]
+    assert (level, code) == ("problem", 1)
+    assert "add_instantiator" in text
+    assert "pip install" not in text
+
+
+def test_the_variables_of_a_cluster_job_do_not_fail_the_trial(doctor, monkeypatch):
+    monkeypatch.setenv("SLURM_NTASKS", "4")  # Lightning rejects this without SLURM_NTASKS_PER_NODE
+    assert doctor()[0]["LightningCLI"][0] == "ok"
 
 
 @pytest.mark.parametrize(
