@@ -1,5 +1,6 @@
 # Everything happens in .venv, which is made on first use. `make help` lists the targets.
 PYTHON ?= python3
+UV     ?= uv
 CORES  := $(shell getconf _NPROCESSORS_ONLN)
 VENV   := .venv
 BIN    := $(VENV)/bin
@@ -16,7 +17,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr $(CORES) + 1)
 
 .DEFAULT_GOAL := help
-.PHONY: help fast-venv demo elastic finetune tables check test test-rest test-all test-cpu test-devices test-standalone test-gpu matrix fuzz fuzz-noise fuzz-strategies lint docs oldest ecosystem bench netlab netlab-advice netlab-text netlab-transformer bench-elastic examples defaults study reproduce build installs clean
+.PHONY: help fast-venv demo elastic finetune tables check test test-rest test-all test-cpu test-devices test-standalone test-gpu matrix fuzz fuzz-noise fuzz-strategies lint docs oldest ecosystem bench netlab netlab-advice netlab-text netlab-transformer bench-elastic examples defaults study reproduce build try-wheel installs constraints clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -207,9 +208,26 @@ bench-elastic: $(VENV)/.dev ## Measure Elastic Local SGD's speed and its recover
 build: $(VENV)/.dev ## Build sdist and wheel into dist/
 	$(BIN)/python -m build
 
-installs: build ## Train with wheel and sdist in empty environments, with the oldest and the newest lightning and torch
-	PYTHON=$(PYTHON) bash .ci/try_distributions $(OLDEST)
-	PYTHON=$(PYTHON) bash .ci/try_distributions --constraint constraints.txt torch lightning
+VERSION := $(shell sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
+SDIST   := dist/lightning_sgd-$(VERSION).tar.gz
+WHEEL   := dist/lightning_sgd-$(VERSION)-py3-none-any.whl
+TRY     := PYTHON=$(PYTHON) bash .ci/try_distributions
+
+$(WHEEL): pyproject.toml $(shell find lightning_sgd callbacks strategies -name '*.py')
+	$(MAKE) build
+
+try-wheel: $(WHEEL) ## Install the wheel into an empty environment with only torch pinned, and run what the README shows
+	$(TRY) $(WHEEL) -- $(shell grep '^torch==' constraints.txt)
+
+installs: build ## Do the same with wheel and sdist, with the oldest and the pinned lightning and torch
+	$(TRY) $(WHEEL) $(SDIST) -- $(OLDEST)
+	$(TRY) $(WHEEL) $(SDIST) -- --constraint constraints.txt torch lightning
+
+# uv keeps the versions that the file already has, where they fit.
+constraints: ## Regenerate constraints.txt, and check it for each Python and platform; needs uv. UPGRADE="rich ruff" raises those
+	$(UV) pip compile --quiet --no-python-downloads pyproject.toml --all-extras --universal --python-version 3.10 --only-binary :all: \
+		$(addprefix --upgrade-package ,$(UPGRADE)) --no-annotate --custom-compile-command "make constraints" --output-file constraints.txt
+	UV=$(UV) bash .ci/check_constraints
 
 clean: ## Remove everything that can be made again
 	rm -rf $(VENV) .venv-oldest .venv-ecosystem build dist docs/_build *.egg-info runs lightning_logs

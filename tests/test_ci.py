@@ -12,7 +12,10 @@ pytestmark = pytest.mark.skipif(
     not (shutil.which("bash") and shutil.which("make")), reason="needs make"
 )
 
-STEPS = ".venv/.dev", "lint", "docs", "examples", "defaults", "test", "test-rest"
+STEPS = (
+    *(".venv/.dev", "lint", "build"),
+    *("try-wheel", "docs", "examples", "defaults", "test", "test-rest"),
+)
 
 
 def run(root, folder, failures):
