@@ -64,7 +64,7 @@ demo: $(VENV)/.run ## Train a digit classifier on 2 ranks with Local SGD and Ran
 	$(BIN)/lightning-sgd fit --config examples/local_sgd.yaml --trainer.callbacks+=RankMonitor --test_after_fit true
 	$(BIN)/lightning-sgd report runs/local_sgd
 
-elastic: $(VENV)/.elastic ## Train 3 replicas, kill and restart one, compare their weights and write an HTML report (Linux)
+elastic: $(VENV)/.elastic ## Train 3 replicas, kill and restart one, compare their weights and write an HTML report (x86-64 Linux)
 	$(BIN)/python examples/kill_a_replica.py
 
 finetune: $(VENV)/.huggingface ## Fine-tune distilgpt2 with LoRA on 2 ranks and write an HTML report; TEXT=FILE uses your text
@@ -108,7 +108,7 @@ test-gpu: $(VENV)/.dev ## Run the device tests and benchmarks on real GPUs, over
 
 matrix: MATRIX = --full-matrix
 matrix: export NUM_FAULTS = 5
-matrix: test-all defaults ## Run every combination and measurement, and the example configs at full length
+matrix: test-all defaults ## Run every combination, sweep and measurement, the tests of the harness, and the example configs at full length
 	$(BIN)/python examples/run_all.py
 
 fuzz: $(VENV)/.dev ## Judge per-sample scores on new generated programs; FUZZ="--first 0 --count 1000" passes options
@@ -120,12 +120,13 @@ fuzz-noise: $(VENV)/.dev ## Judge the noise scale and the tail index likewise; a
 fuzz-strategies: $(VENV)/.dev ## Judge the strategies on generated modules that edit optimizers, weights and checkpoints
 	OMP_NUM_THREADS=1 PYTHONPATH=tests $(BIN)/python -m support.user_code $(FUZZ)
 
-lint: $(VENV)/.dev ## Check style, types and the direction of imports
+lint: $(VENV)/.dev ## Check style, types, private names and the direction of imports
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 	$(BIN)/python .ci/check_namespaces.py
+	$(BIN)/python .ci/check_private_names.py
 
 tables: $(VENV)/.dev ## Regenerate the frozen API surface and the tables of the documentation
 	$(BIN)/python -m pytest -n 0 -q -k test_surface --write-surface --write-compatibility

@@ -31,7 +31,7 @@ from lightning.fabric.plugins.environments import lightning as lightning_environ
 from lightning.fabric.utilities import data as lightning_data
 from lightning.fabric.utilities import registry
 from lightning_utilities.core.inheritance import get_all_subclasses
-from support import older_lightning, persistent_ranks, standalone, tiers, warm_python
+from support import extras, older_lightning, persistent_ranks, standalone, tiers, warm_python
 from support.compatibility import COMPLETE, FILE, PAIRS
 from support.markers import (
     beyond_one_case_each,
@@ -43,6 +43,7 @@ from support.rank_processes import reserve_port
 from support.warm_up import release_free_memory, warm_up_training
 
 from lightning_sgd.catalogue import CATALOGUE, find
+from lightning_sgd.strategies.elastic_local_sgd.lighthouse import import_torchft
 
 # How long an example takes depends on what else the machine does.
 hypothesis.settings.register_profile("no deadline", deadline=None)
@@ -178,6 +179,22 @@ def _needs_fresh_ranks(item):
     return item.get_closest_marker("drill") or fixtures.intersection(item.fixturenames)
 
 
+def pytest_pycollect_makemodule(module_path, parent):
+    return extras.Module.from_parent(parent, path=module_path)
+
+
+@pytest.hookimpl(wrapper=True, specname="pytest_runtest_setup")
+def pytest_runtest_setup_with_extras():
+    with extras.skipping_missing_extras():
+        return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call():
+    with extras.skipping_missing_extras():
+        return (yield)
+
+
 def pytest_runtest_setup(item):
     if item.get_closest_marker("ranks"):
         with _clean_environment():
@@ -225,6 +242,12 @@ def _unwrap_loaders():
 def verbose(caplog):
     """Plug-ins print their full messages, as they are stored in ``findings.json``."""
     caplog.set_level(logging.DEBUG, "lightning_sgd")
+
+
+@pytest.fixture(scope="session")
+def torchft():
+    """For tests that need it in other processes, whose failure to import it would not skip them."""
+    return import_torchft()
 
 
 @pytest.fixture

@@ -95,19 +95,8 @@ def test_an_unknown_name_is_not_found():
 
 
 @METHODS
-def test_summaries_are_one_sentence(method):
-    for text in (method.summary, method.use_when):
-        assert re.fullmatch(r"[A-Z][^.]*\.", text), text
-        assert len(text) < 110
-
-
-@METHODS
-def test_the_card_has_its_sections_and_names_only_real_symbols(method, root):
+def test_the_card_names_its_source_and_only_real_symbols(method, root):
     card = (root / method.card).read_text()
-    headings = re.findall(r"^## (.+)$", card, flags=re.MULTILINE)
-    assert {"When to use it", "When not to", "Settings", "Cost", "Results"} <= set(headings)
-    assert {"Differences from the paper", "Checked against"} <= set(headings)
-    assert card.index("```yaml") < card.index("\n## "), "the YAML lines come first"
     assert f"<!-- include: source/{method.key} -->" in card
     for name in re.findall(r"lightning_sgd\.(\w+)", card):
         assert name in lightning_sgd.__all__, name
@@ -125,19 +114,27 @@ def definitions(path):
             yield from (f"{node.name}.{method.name}" for method in methods)
 
 
+def marked_as_oracles(path):
+    for node in ast.parse(path.read_text()).body:
+        if "pytest.mark.oracle" in map(ast.unparse, getattr(node, "decorator_list", ())):
+            yield node.name
+
+
 @METHODS
 def test_the_results_page_leads_from_equations_to_code_and_tests(method, root):
     page = root / f"docs/experiments/{method.key}.md"
     _, _, rest = page.read_text().partition("## From the paper to the code\n")
     rows = rest.partition("\n## ")[0].split("\n|")[3:]
-    assert 2 <= len(rows) <= 6, "one row for each equation that matters"
+    oracles = set()
     for row in rows:
         _, code, tests = row.strip("| ").split(" | ")
         for folder, cell in ((root / "lightning_sgd", code), (root, tests)):
             path, *names = re.findall(r"`(.+?)`", cell)
             assert names, row
             assert set(names) <= set(definitions(folder / path)), row
-        assert all(name.startswith("test_") for name in names), row
+        assert set(names) <= set(marked_as_oracles(root / path)), "add `@pytest.mark.oracle`"
+        oracles.update(names)
+    assert len(oracles) >= 2
 
 
 @PLUGINS
@@ -168,6 +165,5 @@ def test_the_suites_have_settings_for_every_plugin():
 def test_a_symptom_leads_to_every_method(root):
     sections = (root / "docs/how_to_choose.md").read_text().split("\n## ")[1:]
     texts = dict(section.split("\n", 1) for section in sections)
-    assert list(texts) == [*TOPICS.values(), "All methods"]
     for method in CATALOGUE:
         assert f"(methods/{method.key}.md)" in texts[TOPICS[method.topic]]

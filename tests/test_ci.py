@@ -1,16 +1,18 @@
-"""``.ci/run`` ends with a summary. Here it runs on a Makefile whose targets only print."""
+"""The scripts in ``.ci``. Here ``.ci/run`` runs on a Makefile whose targets only print."""
 
 from __future__ import annotations
 
 import re
+import runpy
 import shutil
 import subprocess
 
 import pytest
 
-pytestmark = pytest.mark.skipif(
-    not (shutil.which("bash") and shutil.which("make")), reason="needs make"
-)
+pytestmark = [
+    pytest.mark.full_matrix,
+    pytest.mark.skipif(not (shutil.which("bash") and shutil.which("make")), reason="needs make"),
+]
 
 STEPS = (
     *(".venv/.dev", "lint", "build"),
@@ -62,3 +64,12 @@ def test_a_failure_is_named_and_the_other_steps_run(root, tmp_path, name, output
     status, steps, summary = run(root, tmp_path, {name: output})
     assert (status, steps) == (1, dict.fromkeys(STEPS, "passed") | {name: "FAILED"})
     assert f"{name}:\n{output}".replace("\\n", "\n") in summary
+
+
+def test_lint_finds_private_imports_and_attributes(root):
+    crossings = runpy.run_path(str(root / ".ci" / "check_private_names.py"))["crossings"]
+    sources = {
+        "_a.py": "class A:\n def _read(self): self._written = self._inherited = 1",
+        "b.py": "from lightning_sgd import _a, _imported\na._written = a._read(self._inherited)",
+    }
+    assert [name for _, name in crossings(sources)] == ["_imported", "_read", "_written"]

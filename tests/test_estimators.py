@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import logging
 import pickle
 
@@ -37,10 +38,14 @@ TINY = {
 """Hundreds of trainings within seconds."""
 
 
-@parametrize_with_checks(
-    [GrowNetClassifier(**TINY), GrowNetRegressor(**TINY), GrowNetRanker(**TINY)]
-)
+@parametrize_with_checks([GrowNetClassifier(**TINY)])
 def test_rules_of_scikit_learn(estimator, check):
+    check(estimator)
+
+
+@pytest.mark.full_matrix
+@parametrize_with_checks([GrowNetRegressor(**TINY), GrowNetRanker(**TINY)])
+def test_rules_of_scikit_learn_for_regression_and_ranking(estimator, check):
     check(estimator)
 
 
@@ -116,7 +121,7 @@ def test_a_seed_gives_the_same_bits_in_search_and_pipeline():
 
 @pytest.mark.parametrize("library", ["pandas", "polars"])
 def test_frames_may_hold_names_and_missing_values(library):
-    frames = pytest.importorskip(library)
+    frames = importlib.import_module(library)
     random = np.random.default_rng(0)
     town, size = random.choice(["Bonn", "Ulm"], 200), random.normal(size=200)
     price = size + 3 * (town == "Bonn")

@@ -34,20 +34,24 @@ def weights(checkpoint):
 
 @pytest.fixture
 def printed(method, command, root, capsys, tmp_path):
-    """The output of ``--print_config``, which must print itself again."""
+    """A file with the output of ``--print_config``."""
     example = root / method.example
     with pytest.raises(SystemExit) as stop:
         command("fit", "--config", example, "--print_config")
     assert stop.value.code == 0
-    first = capsys.readouterr().out
     printed = tmp_path / "printed.yaml"
-    printed.write_text(first)
+    printed.write_text(capsys.readouterr().out)
+    return printed
+
+
+@METHODS
+def test_the_printed_example_prints_itself_again(method, command, printed, capsys):
+    first = printed.read_text()
     with pytest.raises(SystemExit):
         command("fit", "--config", printed, "--print_config")
     assert yaml.safe_load(capsys.readouterr().out) == yaml.safe_load(first)
     for plugin in method.plugins[:1]:
         assert plugin.class_path in first, "the stable spelling is written back"
-    return printed
 
 
 # The resumed run keeps its files apart on purpose, and 20 steps may end before the first validation, or not.
@@ -56,6 +60,7 @@ def printed(method, command, root, capsys, tmp_path):
 @pytest.mark.filterwarnings("ignore:.*could not find the monitored key:UserWarning")
 @pytest.mark.filterwarnings("ignore:`max_steps=20` ends training in the middle of stage 0")
 @METHODS
+@pytest.mark.matrix(by_family=True)
 @pytest.mark.ranks
 def test_the_printed_example_resumes_in_the_middle_of_an_epoch(method, command, printed, tmp_path):
     base = ("fit", "--config", printed, "--trainer.logger", "false")

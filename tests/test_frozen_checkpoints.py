@@ -108,6 +108,7 @@ class Renaming:
 @pytest.mark.drill
 @pytest.mark.parametrize("plugin", PLUGINS, ids=lambda plugin: plugin.name)
 @pytest.mark.parametrize("part", ["_orig_mod", "inner"])
+@pytest.mark.matrix
 def test_a_checkpoint_resumes_with_renamed_weights(plugin, part, folder, tmp_path):
     if (part, plugin.name) == ("inner", "RankMonitor"):  # its metric keys contain the names
         with pytest.warns(UserWarning, match="starts a new history"):

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import sys
 from functools import partial
 from pathlib import Path
 
@@ -132,7 +131,7 @@ class SaveReplica(Callback):
             trainer.save_checkpoint(self.folder / f"replica{trainer.strategy.replica_id}.ckpt")
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="torchft has only Linux wheels")
+@pytest.mark.usefixtures("torchft")
 def test_two_elastic_jobs_resume(stored, tmp_path):
     model = partial(elastic.Net, loader=ResumableDataLoader)
 

@@ -5,6 +5,7 @@ import runpy
 import pytest
 import torch
 from lightning.pytorch import Callback, Trainer
+from support.markers import in_full_matrix
 from support.programs import generate
 from support.programs.judge import (
     CALLBACKS,
@@ -39,7 +40,9 @@ def classifier():
     )
 
 
-@pytest.mark.parametrize("name", CALLBACKS)
+@pytest.mark.parametrize(
+    "name", [x if x == "PrioritySampling" else in_full_matrix(x) for x in CALLBACKS]
+)
 def test_no_program_is_silently_wrong_and_most_are_answered(name):
     verdicts = {seed: judge(generate(seed, has_divisors=True), name) for seed in SEEDS}
     wrong = {seed: each.reason for seed, each in verdicts.items() if each.outcome == WRONG}
@@ -183,7 +186,10 @@ def scrambles_partial_scores(monkeypatch):
 
 @pytest.mark.parametrize(
     ("plant", "trait"),
-    [(trusts_the_first_batch, "divisor=fixed_size"), (scrambles_partial_scores, "coupled=top_k")],
+    [
+        (trusts_the_first_batch, "divisor=fixed_size"),
+        in_full_matrix(scrambles_partial_scores, "coupled=top_k"),
+    ],
 )
 def test_the_judge_counts_a_planted_fault(monkeypatch, plant, trait):
     programs = (generate(seed, has_divisors=True) for seed in range(1000))

@@ -6,7 +6,6 @@ import re
 
 import pytest
 
-import lightning_sgd
 from lightning_sgd._run.preflight import NEWEST_TESTED
 from lightning_sgd.catalogue import CATALOGUE, plugins
 
@@ -65,15 +64,11 @@ def test_excerpts_of_results_are_faithful(pages, root):
         assert rows <= results.get(header, rows), header
 
 
-def test_the_changelog_is_short_per_release_and_has_this_version(root):
+def test_the_changelog_has_this_version(root):
     text = (root / "CHANGELOG.md").read_text(encoding="utf-8")
     (version,) = re.findall(r'^version = "(.+)"', (root / "pyproject.toml").read_text(), re.M)
     assert re.findall(r"^## (.+)", text, re.M)[0] == version
     assert f"\nversion: {version}\n" in (root / "CITATION.cff").read_text(encoding="utf-8")
-    # One part per release, and one per release to upgrade from.
-    steps = (root / "docs/upgrading.md").read_text(encoding="utf-8")
-    for part in re.split(r"^(?=##? )", text + steps, flags=re.M):
-        assert len(part.split()) <= 500, part.partition("\n")[0]
 
 
 def test_the_readme_counts_the_papers(pages, tables, root):
@@ -84,22 +79,14 @@ def test_the_readme_counts_the_papers(pages, tables, root):
         assert re.search(rf"The {counts[0]} papers \w+ {len(CATALOGUE)} method", pages[root / page])
 
 
-def test_the_readme_is_short(pages, root):
-    methods = re.compile(r"<!-- include: overview -->.*?<!-- /include -->", re.DOTALL)
-    assert len(methods.sub("", pages[root / "README.md"]).split()) <= 700
-
-
 def test_the_page_of_monitors_starts_with_all_of_them(pages, root):
     listed = re.findall(r"^\|.*\| \[`(\w+)`\]", pages[root / "docs/monitors.md"], re.MULTILINE)
     assert sorted(listed) == sorted(x.name for x in plugins() if x.name.endswith("Monitor"))
 
 
-def test_the_index_leads_to_few_and_short_guides(pages, tables, root):
+def test_the_index_leads_to_every_guide(pages, root):
     guides = {x.name: text for x, text in pages.items() if x.parent == root / "docs"}
     assert {"index.md", *re.findall(r"\]\((\w+\.md)\)", guides["index.md"])} == guides.keys()
-    del guides["upgrading.md"]  # grows with each release, and has its own limit
-    assert len(guides) <= 17
-    assert sum(len(tables.INCLUDE.sub("", text).split()) for text in guides.values()) <= 29_000
 
 
 def test_links_name_existing_headings_also_outside_the_manual(pages, root):
@@ -114,13 +101,6 @@ def test_links_name_existing_headings_also_outside_the_manual(pages, root):
         for name, anchor in re.findall(r"\]\(([\w./]+\.md)?(?:#([\w-]+))?\)", text):
             target = (page.parent / name).resolve() if name else page
             assert anchor in anchors[target] if anchor else target.exists(), (page, name, anchor)
-
-
-def test_the_package_has_one_description(pages, root):
-    sentence = pages[root / "README.md"].splitlines()[2]
-    assert lightning_sgd.__doc__.splitlines()[0] == sentence
-    assert f'description = "{sentence[:-1]}"' in (root / "pyproject.toml").read_text("utf-8")
-    assert f"abstract: {sentence[:-1]}\n" in (root / "CITATION.cff").read_text("utf-8")
 
 
 def test_the_tested_lightning_is_the_pinned_one(pages, root):

@@ -1,4 +1,4 @@
-"""A test without the ``ranks`` marker cannot start processes, and a matrix is covered."""
+"""A test without the ``ranks`` marker cannot start processes, a matrix is covered, and missing extras skip."""
 
 from __future__ import annotations
 
@@ -8,10 +8,13 @@ from itertools import product
 from unittest.mock import Mock
 
 import pytest
+from support import extras
 from support.markers import covering, only_in_full_matrix
 from support.rank_processes import run_as_torchrun
 
-from lightning_sgd.catalogue import plugins
+from lightning_sgd.catalogue import CATALOGUE, plugins
+
+pytestmark = pytest.mark.full_matrix
 
 
 def test_an_unmarked_test_cannot_fork(tmp_path):
@@ -38,3 +41,32 @@ def test_a_matrix_by_family_has_one_strategy_of_each_family_unless_a_method_is_t
     assert len(kept & {"LocalSGDStrategy", "OverlapLocalSGDStrategy", "GossipPGAStrategy"}) == 1
     assert (len(kept), kept > {"HogwildStrategy", "ElasticLocalSGDStrategy"}) == (4, True)
     assert not only_in_full_matrix(items, keeps_matrices=True)
+
+
+def test_a_matrix_by_family_has_one_method_of_each_kind():
+    mark = {"matrix": pytest.mark.matrix(by_family=True).mark}.get
+    items = [Mock(function=len, get_closest_marker=mark) for _ in CATALOGUE]
+    for item, method in zip(items, CATALOGUE, strict=True):
+        item.name, item.callspec.params = method.key, {"method": method}
+    kept = (item.callspec.params["method"] for item in {*items} - only_in_full_matrix(items))
+    kinds = sorted(method.plugins[0].kind for method in kept)
+    assert kinds == ["callback", "lr_scheduler", "model", "optimizer", "strategy"]
+
+
+@pytest.mark.parametrize(
+    ("module", "ci", "outcome", "text"),
+    [
+        ("absent", "", pytest.skip.Exception, "needs absent, of the extra `some`"),
+        ("absent", "true", ImportError, "the package's own error"),
+        ("misspelled", "", ImportError, "the package's own error"),
+    ],
+)
+def test_a_missing_extra_skips_except_in_ci(monkeypatch, module, ci, outcome, text):
+    monkeypatch.setattr(extras, "MISSING", {"absent": "some"})
+    monkeypatch.setenv("CI", ci)
+    with pytest.raises(BaseException, match=text) as raised, extras.skipping_missing_extras():
+        try:
+            __import__(f"{module}.part")
+        except ImportError as error:
+            raise ImportError("the package's own error") from error
+    assert raised.type is outcome

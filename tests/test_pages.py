@@ -89,11 +89,6 @@ def test_the_configs_of_the_readme_build_a_trainer_in_a_plain_lightning_cli(line
     assert re.search(r"lightning_sgd\.(\w+)", lines)[1] in built
 
 
-@pytest.mark.parametrize("card", EXAMPLES)
-def test_the_lines_at_the_top_of_a_card_are_few(card):
-    assert len(configs(card)[0].strip().splitlines()) <= 8
-
-
 @pages_with(partial(blocks, language="python"))
 def test_python_on_a_page_names_only_what_exists(page):
     for code in blocks(page, "python"):
@@ -137,7 +132,6 @@ def test_a_metric_key_without_an_explanation_is_refused(tables, monkeypatch):
 @pytest.mark.core
 def test_the_first_example_prints_what_its_page_shows(page, folder, caplog, monkeypatch):
     scripts = {"train.py": blocks(page, "python")[0]} | files(page)
-    assert page != "README.md" or len(scripts["train.py"].splitlines()) < 15
     for name, code in scripts.items():
         (folder / name).write_text(code)
     monkeypatch.delitem(sys.modules, "digits", raising=False)

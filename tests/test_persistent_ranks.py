@@ -12,7 +12,7 @@ from support import persistent_ranks, training
 from support.processes import run_ranks
 from support.rank_processes import reserved_port, run_as_torchrun
 
-pytestmark = pytest.mark.ranks
+pytestmark = [pytest.mark.ranks, pytest.mark.full_matrix]
 
 
 @pytest.fixture

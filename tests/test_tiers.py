@@ -9,24 +9,31 @@ from types import SimpleNamespace
 import pytest
 from support import tiers
 
-from lightning_sgd.catalogue import CATALOGUE
+pytestmark = pytest.mark.full_matrix
 
 
-def exists(test):
-    path, name = test.split("::")
-    return f"\ndef {name}(" in (tiers.ROOT / path).read_text(encoding="utf-8")
+def test_quick_tests_and_oracles_are_core_and_stale_entries_are_ignored(tmp_path, monkeypatch):
+    monkeypatch.setattr(tiers, "SLOW", tmp_path / "slow.txt")
+    tiers.SLOW.write_text("1.0 a.py::slow\n1.0 a.py::oracle\n1.0 gone.py::renamed\n")
+    markers = {"quick": [], "slow": [], "oracle": ["oracle"], "ranks": ["ranks"]}
+    items = [
+        SimpleNamespace(
+            nodeid=f"a.py::{name}[0]",
+            get_closest_marker=own.__contains__,
+            add_marker=lambda marker, own=own: own.append(marker.name),
+        )
+        for name, own in markers.items()
+    ]
+    tiers.mark_tiers(items)
+    assert markers == {
+        "quick": ["core"],
+        "slow": ["slow"],
+        "oracle": ["oracle", "slow", "core"],
+        "ranks": ["ranks"],
+    }
 
 
-@pytest.mark.parametrize("method", CATALOGUE, ids=lambda method: method.key)
-def test_every_method_has_oracles(method):
-    oracles = list(tiers.oracles(method))
-    assert len(oracles) >= 2
-    assert all(map(exists, oracles))
-
-
-def test_the_slow_tests_exist_and_none_is_marked_by_hand():
-    listed = [line.split()[1] for line in tiers.SLOW.read_text(encoding="utf-8").splitlines()]
-    assert not [test for test in listed if not exists(test)], "remove them from tests/slow.txt"
+def test_no_test_is_marked_slow_by_hand():
     files = (tiers.ROOT / "tests").rglob("test_*.py")
     assert not [x for x in files if re.search(r"mark\.slow", x.read_text(encoding="utf-8"))]
 
@@ -45,5 +52,7 @@ def test_the_slow_tests_exist_and_none_is_marked_by_hand():
 )
 def test_a_case_belongs_to_the_methods_that_it_names(file, parameters, keys):
     path = tiers.ROOT / "tests" / Path(file)
-    case = SimpleNamespace(path=path, function=exists, callspec=SimpleNamespace(id=parameters))
+    case = SimpleNamespace(
+        path=path, function=tiers.function_id, callspec=SimpleNamespace(id=parameters)
+    )
     assert tiers.methods_of(case) == keys

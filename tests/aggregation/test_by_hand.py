@@ -82,6 +82,7 @@ def test_five_rows(rule, expected, dtype):
     assert rule(list(rows)).tolist() == pytest.approx(expected, abs=1e-6)
 
 
+@pytest.mark.oracle
 def test_the_passes_of_the_filter():
     rows = FIVE.double()
     rule = SpectralFilter(1, stop="agnostic")

@@ -194,6 +194,7 @@ def test_the_error_is_bounded_by_the_spread_of_any_honest_subset(name, problem):
 
 @settings(max_examples=40, deadline=None, derandomize=True)
 @given(problems(), st.sampled_from(["noise_floor", "agnostic"]))
+@pytest.mark.oracle
 def test_the_filter_keeps_the_resilience_lemma(problem, stop):
     rows, f = problem
     rule = SpectralFilter(f, stop=stop)

@@ -8,7 +8,7 @@ import torch
 
 @pytest.fixture
 def workload(monkeypatch, root, tmp_path):
-    transformers = pytest.importorskip("transformers")
+    transformers = importlib.import_module("transformers")
     monkeypatch.syspath_prepend(str(root))
     module = importlib.import_module("benchmarks.studies.distilgpt2")
     torch.manual_seed(0)

@@ -12,9 +12,8 @@ import pytest
 
 
 @pytest.fixture
-def load(monkeypatch, root):
+def load(monkeypatch, root, torchft):
     monkeypatch.setenv("RUST_LOG", "warn")
-    pytest.importorskip("torchft")
     monkeypatch.syspath_prepend(str(root))
     return lambda name: importlib.import_module(f"benchmarks.{name}")
 

@@ -11,7 +11,7 @@ from dataclasses import replace
 
 import pytest
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="torchft has only Linux wheels")
+pytestmark = pytest.mark.usefixtures("torchft")
 
 
 @pytest.fixture
@@ -80,7 +80,6 @@ def test_only_a_victims_rounds_during_its_outage_are_excused(load):
 @pytest.mark.ranks
 @pytest.mark.usefixtures("warm_subprocesses")
 def test_twelve_replicas_commit_their_steps_through_ten_faults(root, tmp_path):
-    pytest.importorskip("torchft")
     options = ["drill", "--short", f"--output={tmp_path}", f"--logs={tmp_path}"]
     subprocess.run([sys.executable, "-m", "benchmarks.elastic", *options], cwd=root, check=True)
     (row,) = json.loads((tmp_path / "elastic_drill.json").read_text(encoding="utf-8"))

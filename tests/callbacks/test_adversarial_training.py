@@ -150,6 +150,7 @@ def by_hand(eps=lambda step: EPS, epochs=2, accumulate=1):
 
 
 @pytest.mark.parametrize("make_batch", FORMATS.values(), ids=FORMATS)
+@pytest.mark.oracle
 def test_it_trains_on_the_worst_points_whatever_a_batch_looks_like(tmp_path, make_batch):
     module = fit(tmp_path, adversarial(), loader=data(make_batch))
     torch.testing.assert_close(module.layer.weight.detach(), by_hand())
@@ -255,6 +256,7 @@ def test_one_long_step_from_a_random_start(tmp_path):
     assert (shares > 1 - 1e-4).float().mean().item() == pytest.approx(5 / 8, abs=0.03)
 
 
+@pytest.mark.oracle
 def test_free_training_uses_each_gradient_twice(tmp_path):
     attack = LpAttack("l2", EPS, steps=3, step_size=0.15, bounds=None, random_start=False)
     module = fit(tmp_path, adversarial(attack, objective="free"))
@@ -280,6 +282,7 @@ class AtZero(Linear):
         self.layer.weight.data.copy_(weights().abs())
 
 
+@pytest.mark.oracle
 def test_trades_adds_the_change_of_the_outputs(tmp_path):
     x, y = torch.zeros(4, D), torch.tensor([0, 1, 1, 1])
     # Not every seed: a start that is clamped to the input itself has no gradient.

@@ -132,6 +132,7 @@ def expected_sizes(every, num_epochs, largest, num_batches=18):
 
 
 @pytest.mark.parametrize("every", [3, 5])
+@pytest.mark.oracle
 def test_every_step_is_the_mean_of_its_samples(tmp_path, every):
     callback = BatchSizeDoubling(every, max_batch_size=16)
     steps, running = fit(tmp_path, callback)

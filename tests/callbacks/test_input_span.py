@@ -93,6 +93,7 @@ def orthogonal(weight):
     ],
 )
 @pytest.mark.usefixtures("verbose")
+@pytest.mark.oracle
 def test_sgd_leaves_the_orthogonal_part_to_weight_decay(tmp_path, optimizer, factor):
     module = Net(optimizer=optimizer)
     begin = orthogonal(module.net[0].weight.detach())

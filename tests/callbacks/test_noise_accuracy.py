@@ -6,6 +6,7 @@ import pytest
 import torch
 from lightning.pytorch import LightningModule
 from support import noise_judge
+from support.markers import in_full_matrix
 from support.recorded_steps import Regression, noise, stream, tail, trainer
 from torch import nn
 from torch.multiprocessing.reductions import StorageWeakRef
@@ -68,6 +69,7 @@ def brute_force(model, data, size):
 )
 @pytest.mark.parametrize("make", [bag, lambda: bag(True), towers], ids=["bag", "sparse", "towers"])
 @pytest.mark.core
+@pytest.mark.matrix
 def test_embeddings_and_coupled_losses_count_in_full(make, momentum, accumulate):
     torch.manual_seed(0)
     net, loss, tensors = make()
@@ -96,7 +98,7 @@ def test_the_interval_covers_the_spread_between_points():
     assert (scale.low, scale.high) == pytest.approx((30 / (3 + error), 30 / (3 - error)))
 
 
-@pytest.mark.parametrize("seed", [0, 5])
+@pytest.mark.parametrize("seed", [0, in_full_matrix(5)])
 def test_generated_programs(seed):
     verdicts = noise_judge.judge(seed, max_overhead=None, every_n_steps=20)
     assert [each.outcome for each in verdicts] == [noise_judge.RIGHT] * 2, verdicts

@@ -96,6 +96,7 @@ def test_a_monitor_that_counts_steps_is_not_asked_for_their_number(tmp_path):
 
 @pytest.mark.parametrize("settings", [{}, {"accumulate_grad_batches": 3}], ids=["", "accumulated"])
 @pytest.mark.parametrize(("start", "every"), [(0, 1), (2, 1), (0.5, 1), (3, 2)])
+@pytest.mark.oracle
 def test_it_is_the_mean_of_the_tail(tmp_path, start, every, settings):
     callback = TailAveraging(start, every)
     module, points, running = fit(tmp_path, callback, precision="64-true", **settings)

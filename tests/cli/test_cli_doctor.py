@@ -245,7 +245,7 @@ def test_the_dry_run_finds_what_only_several_ranks_reject(doctor, config):
 
 
 @pytest.mark.ranks
-@pytest.mark.skipif(sys.platform != "linux", reason="torchft has only Linux wheels")
+@pytest.mark.usefixtures("torchft")
 @pytest.mark.parametrize(
     "source", ["arguments", pytest.param("environment", marks=pytest.mark.full_matrix)]
 )

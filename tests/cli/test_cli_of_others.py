@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import importlib.util
+import importlib
 import json
 import sys
 
@@ -36,16 +36,7 @@ data: {batch_size: 16}
 trainer: {accelerator: cpu, logger: false, enable_progress_bar: false}
 """
 QUIET = ["--trainer.accelerator=cpu", "--trainer.logger=false"]
-MODES = [
-    "yaml",
-    "json",
-    pytest.param(
-        "omegaconf",
-        marks=pytest.mark.skipif(
-            importlib.util.find_spec("omegaconf") is None, reason="needs omegaconf"
-        ),
-    ),
-]
+MODES = ["yaml", "json", "omegaconf"]
 
 
 class Configured(LightningModule):
@@ -87,6 +78,8 @@ def build(tmp_path, monkeypatch):
 
 def write(folder, mode):
     """The settings as a file of this mode."""
+    if mode == "omegaconf":
+        importlib.import_module(mode)  # jsonargparse would only call the mode unknown
     file = folder / ("settings.json" if mode == "json" else "settings.yaml")
     file.write_text(json.dumps(yaml.safe_load(SETTINGS)) if mode == "json" else SETTINGS)
     return str(file)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import importlib
 
 import numpy as np
 import pandas as pd
@@ -89,7 +90,7 @@ def test_a_file_with_semicolons_may_have_decimal_commas(tmp_path):
 
 @pytest.mark.parametrize("library", ["pandas", "polars", "pyarrow"])
 def test_frames_are_read_as_files_are(tmp_path, library):
-    frames = pytest.importorskip(library)
+    frames = importlib.import_module(library)
     table = read_table(write(tmp_path / "houses.csv"))
     cells = {name: table.texts(name).tolist() for name in ("id", "town", "code")}
     cells |= {"size": [50.0, 60.0, None, 80.5, 90.0], "rooms": [2, None, 3, 4, 4]}

@@ -42,6 +42,7 @@ HERE = {"mu": 0.125, "L": 1.0}  # κ = 8; powers of two, so that numbers by hand
         ),
     ],
 )
+@pytest.mark.oracle
 def test_steps_by_hand(settings, offset, by_hand):
     schedule = DiminishingLR(sgd(0.1), **HERE, **settings)
     assert schedule.steps.offset == offset
@@ -82,6 +83,7 @@ def exact_errors(schedule, eigenvalues, variances, w, num_steps):
 
 
 @pytest.mark.parametrize("start", [0.0, 1.0, 30.0])
+@pytest.mark.oracle
 def test_theorem_2_bounds_the_exact_error(start):
     # The bound must hold; and the error must fall like 1/t, by the classical constant α²σ²/(μ²(2αh/μ − 1)).
     eigenvalues, variances = [0.125, 0.5, 1.0], [0.3, 0.1, 0.2]
@@ -97,6 +99,7 @@ def test_theorem_2_bounds_the_exact_error(start):
     assert 20_000 * errors[-1] == pytest.approx(sum(constants), rel=0.02)
 
 
+@pytest.mark.oracle
 def test_theorem_2_by_hand():
     # L = 1, μ = 1/8, N = 2, ‖w0−w*‖² = 64: T = 32·max(64/16, 1) − 32 = 96, and at t = T + 32 the bound is
     # 16·2·64/64 = 32. A smaller start has T = 0: at t = 0 the bound is 16·2·64/32 = 64.

@@ -117,9 +117,9 @@ def test_processes_give_the_value_of_all_their_features(tmp_path):
 
 
 def test_plots_one_value_or_several():
-    pytest.importorskip("matplotlib").use("Agg")
     import matplotlib.pyplot as plt
 
+    plt.switch_backend("Agg")
     metric = RankMe()
     values = [metric(features(20, 6, rank)) for rank in (1, 3, 6)]
     _, ax = metric.plot()

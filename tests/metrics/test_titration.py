@@ -15,6 +15,7 @@ REFERENCE = torch.tensor([0, 0, 0, 0, 1])
 @pytest.mark.parametrize(
     ("score", "expected"), [("joint", 1 / 5), ("conditional", 1 / 2), ("confident", 4 / 5)]
 )
+@pytest.mark.oracle
 def test_scores_by_hand(score, expected):
     metric = TitrationScore(score)
     for part in (slice(0, 2), slice(2, 5)):

@@ -145,9 +145,9 @@ def test_processes_with_different_weights_are_averaged(tmp_path):
 
 
 def test_plots_the_means():
-    pytest.importorskip("matplotlib").use("Agg")
     import matplotlib.pyplot as plt
 
+    plt.switch_backend("Agg")
     metric = WeightRank(tol=[0.2])
     results = [metric(network(seed)) for seed in range(3)]
     for value, points in ((None, 1), (results, 3)):

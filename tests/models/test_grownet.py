@@ -100,6 +100,7 @@ def boost_in_numpy(model, num_learners, num_steps, lr):
     return scores
 
 
+@pytest.mark.oracle
 def test_first_order_without_extras_is_gradient_boosting(tmp_path):
     model = small(
         loss="binary_logistic",
@@ -209,6 +210,7 @@ def test_a_learner_without_output_changes_no_score(boost_rate):
     assert torch.equal(ensemble(X), before)
 
 
+@pytest.mark.oracle
 def test_each_phase_trains_its_own_parameters(tmp_path):
     seen = []
 

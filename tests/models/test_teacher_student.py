@@ -26,6 +26,7 @@ def fit(tmp_path, model, data, steps=20, **settings):
     return run
 
 
+@pytest.mark.oracle
 def test_steps_are_those_of_gradient_descent(tmp_path):
     model = Trained(dim=4)
     weight, teacher = model.weight.detach().clone(), model.teacher.clone()

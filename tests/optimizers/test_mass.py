@@ -82,6 +82,7 @@ def form_b(problem, lr, alpha, kappa_tilde, steps=200):
 @pytest.mark.parametrize(
     ("alpha", "kappa_tilde"), [(0.05, 2.0), (0.05, 12.0), (0.3, 1.5), (0.5, 2)]
 )
+@pytest.mark.oracle
 def test_equals_both_forms_of_the_paper(implementation, alpha, kappa_tilde):
     problem, lr = NoisyLeastSquares(), 0.02
     ours = problem.iterate(
@@ -105,6 +106,7 @@ def test_equals_the_paper_when_given_gamma_and_eta2(implementation, gamma, eta2)
     np.testing.assert_allclose(ours, form_a(problem, lr, gamma, eta2), atol=1e-12)
 
 
+@pytest.mark.oracle
 def test_hand_computed_steps(implementation):
     # f(u) = u², u0 = w0 = 1, η1 = 0.1, γ = 0.5, η2 = 0.02:
     #   g = 2       w = 1 − 0.2 = 0.8            u = 1.5·0.8 − 0.5·1 + 0.04         = 0.74

@@ -82,6 +82,7 @@ def direction(gradient, steps, changes):
 
 
 @pytest.mark.parametrize("num_missing", [0, 2])
+@pytest.mark.oracle
 def test_the_direction_is_that_of_dense_bfgs_and_of_the_recursion(num_missing):
     rng = np.random.default_rng(0)
     steps = rng.normal(size=(4, 6))
@@ -129,6 +130,7 @@ def test_rows_move_up():
         ((0.005, 1.0), 0.99, (0.01495, 0.99)),
     ],
 )
+@pytest.mark.oracle
 def test_damping_by_hand(change, weight, damped):
     step, change = np.array([1.0, 0.0]), np.array(change)
     tau = Damping(weight=0.99, low=0.01, high=1.5).choose_weight(step @ change)
@@ -170,6 +172,7 @@ def test_before_the_first_pair_it_is_sgd_with_momentum(num_steps):
     assert same == (num_steps < 10)
 
 
+@pytest.mark.oracle
 def test_averages_by_hand():
     # β = ¾, and steps of 1 along the gradients 1 and 5: w̄ = ¾·8 + ¼·7 and ḡ = ¾·1 + ¼·5.
     w = torch.nn.Parameter(torch.tensor([8.0]))
@@ -180,6 +183,7 @@ def test_averages_by_hand():
     assert optimizer.state[w]["averages"][:2].flatten().tolist() == [7.75, 2.0]
 
 
+@pytest.mark.oracle
 def test_averages_keep_the_curvature_of_a_quadratic():
     # An average is linear: what it says of the weights it says of the gradients, whatever its decay rate.
     hessian = quadratic(6)

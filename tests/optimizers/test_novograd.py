@@ -61,6 +61,7 @@ HAND_GRADS = [(3.0, 4.0), (0.0, 1.0)]
     ],
     ids=["plain", "amsgrad", "grad_averaging"],
 )
+@pytest.mark.oracle
 def test_hand_computed_steps(implementation, settings, m2, w2):
     # Step 1 is the same for all: v = 25, m = (3, 4)/5 + 0.01·(1, −2) = (0.61, 0.78).
     first, state = follow(NovoGrad, HAND_GRADS[:1], **HAND, **settings, **implementation)
@@ -137,6 +138,7 @@ def as_printed(grads, lr, betas, eps, weight_decay, start, averaging=False):
 
 @pytest.mark.parametrize("averaging", [False, True])
 @pytest.mark.parametrize("eps", [1e-8, 0.3])
+@pytest.mark.oracle
 def test_equals_the_paper(implementation, averaging, eps):
     settings = {"lr": 0.02, "betas": (0.95, 0.98), "eps": eps, "weight_decay": 0.1}
     start = [1.0, -2.0, 0.5, 3.0, 0.0]

@@ -69,6 +69,7 @@ def minimizer(name, x, step):
         ("box", lambda x: prox_box(x, -0.2, 0.4)),
     ],
 )
+@pytest.mark.oracle
 def test_proximal_operators_minimise_what_defines_them(name, prox):
     x = np.random.default_rng(0).normal(size=(4, 2)) * np.array([[1], [0.1], [0.4], [2]])
     np.testing.assert_allclose(prox(torch.from_numpy(x)), minimizer(name, x, 0.7), atol=2e-6)
@@ -90,6 +91,7 @@ def test_impossible_thresholds_and_intervals_are_refused(prox, settings, message
 
 
 @pytest.mark.parametrize("name", PENALTIES)
+@pytest.mark.oracle
 def test_the_direction_is_the_sign_of_the_proximal_step(name):
     # γ = 0.7 is large, so that some points come to lie on kinks, and others pass them.
     generator = np.random.default_rng(1)
@@ -120,6 +122,7 @@ def descend(steps, gradient, start, **settings):
     return points
 
 
+@pytest.mark.oracle
 def test_lasso_by_hand(implementation):
     # f = ½(w − a)² with a = (1, 0.1) and λ = 0.3 has its minimum at (0.7, 0). γ = 0.1, from (0.95, 0.25):
     # g = (−0.05, 0.15), so g + λ is positive in both: (0.85, 0.15), and again: (0.75, 0.05).

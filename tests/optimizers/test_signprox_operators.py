@@ -45,6 +45,7 @@ def quadratics(calls):
 
 @pytest.mark.parametrize("momentum", [0.0, 0.5])
 @pytest.mark.parametrize("settings", [{"foreach": False}, {"foreach": True}, {}])
+@pytest.mark.oracle
 def test_steps_are_the_signs_of_the_mean_of_sampled_operators(settings, momentum):
     calls, generator = [], np.random.default_rng(0)
     points = [generator.normal(size=shape) for shape in ((4, 3), (5,))]

@@ -43,6 +43,7 @@ def descend(optimizer_class, steps, each_step=None, **settings):
     return points, states
 
 
+@pytest.mark.oracle
 def test_first_steps_of_the_authors_code(implementation):
     # λ = 0.01/0.1 = 0.1.  b = 1, w = 0.9;
     # b = 0.9 + 0.9 + 0.2·(0.9 − 1) = 1.78, w = 0.9 − 0.05·1.78 = 0.811;
@@ -51,6 +52,7 @@ def test_first_steps_of_the_authors_code(implementation):
     assert points == pytest.approx([0.9, 0.811, 0.7318266667], abs=1e-10)
 
 
+@pytest.mark.oracle
 def test_momentum_survives_the_change_of_the_anchor(implementation):
     # Two stages of two steps with decay 0.1, from the authors' class; a cleared momentum would give 0.7055 at step 3.
     points, states = descend(
@@ -118,6 +120,7 @@ def test_without_pull_and_falling_steps_nothing_is_left(implementation, ours, th
     torch.testing.assert_close(a, b, rtol=1e-11, atol=1e-12)
 
 
+@pytest.mark.oracle
 def test_falling_steps_alone_are_a_schedule(implementation):
     settings = {"lr": 0.05, "momentum": 0.9, "weight_decay": 0.1}
     ours = trajectory(TRSGD, lambda_w=0.0, inner_steps=4, **settings, **implementation)

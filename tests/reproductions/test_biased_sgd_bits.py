@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from support.markers import in_full_matrix
 from support.reproductions import load
 
 from lightning_sgd import biased_sgd_step_bound, optimal_step
@@ -82,7 +83,7 @@ def test_where_the_theory_gives_up_a_small_constant_step_wins(published, number)
     assert control["error"] < 0.3 * planned["error"]
 
 
-@pytest.mark.parametrize("number", [8, 4])
+@pytest.mark.parametrize("number", [8, in_full_matrix(4)])
 def test_the_scheduler_gives_the_published_headline(published, number):
     rates = bits.planned_steps(bits.measured_error(number), bits.NUM_STEPS)
     error, _ = bits.simulate(rates, number)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
+from support.markers import in_full_matrix
 from support.reproductions import load
 
 
@@ -14,7 +15,13 @@ def digits(root):
 
 
 @pytest.mark.parametrize(
-    ("num_ranks", "risk"), [(1, 7.717e-6), (2, 7.651e-6), (4, 7.519e-6), (8, 7.255e-6)]
+    ("num_ranks", "risk"),
+    [
+        in_full_matrix(1, 7.717e-6),
+        in_full_matrix(2, 7.651e-6),
+        (4, 7.519e-6),
+        in_full_matrix(8, 7.255e-6),
+    ],
 )
 def test_one_shot_averaging_loses_nothing_in_least_squares(digits, num_ranks, risk):
     # Numbers of the derivation, computed elsewhere from the same recursion.

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from support.markers import in_full_matrix
 from support.reproductions import load
 
 ROOT = Path(__file__).parents[2]
@@ -120,7 +121,8 @@ def test_best_nesterov_is_the_lowest_of_a_dense_grid():
 
 
 @pytest.mark.parametrize(
-    ("exponent", "nesterov", "mass"), [(5, 2.63, 4.2), (9, 3.55, 18.3), (13, 3.88, 78.9)]
+    ("exponent", "nesterov", "mass"),
+    [in_full_matrix(5, 2.63, 4.2), in_full_matrix(9, 3.55, 18.3), (13, 3.88, 78.9)],
 )
 def test_nesterov_does_not_accelerate_and_mass_does(exponent, nesterov, mass):
     # However steep the problem, the best Nesterov SGD gains less than 4; MaSS gains like √κ.

@@ -88,6 +88,7 @@ def test_padding_weighs_nothing_and_the_others_make_up_for_it():
     assert second.weights(9, 1.0).tolist() == [4, 0, 0, 0]
 
 
+@pytest.mark.oracle
 def test_probabilities_by_hand():
     # Scores 1, 0, 3, 0 with ε = 0.5 × mean 1 and λ = 0.2: (s + 0.5) / 6 × 0.8 + 0.05.
     sampler = PrioritySampler(4, 4, uniform_mix=0.2, offset=0.5, half_life=None)

@@ -70,6 +70,7 @@ def z_values(gradients, rows):
 
 @pytest.mark.parametrize("stratified", [False, True])
 @pytest.mark.parametrize("seed", [1, 2], ids=["scores of this network", "scores of another one"])
+@pytest.mark.oracle
 def test_the_weighted_gradient_is_unbiased_for_any_scores(gradients, seed, stratified):
     rows, _ = estimates(gradients, scores_of(seed), 1.0, stratified)
     z = z_values(gradients, rows)

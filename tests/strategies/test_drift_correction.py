@@ -115,6 +115,7 @@ def mean_of(steps, index, like):
 
 
 @pytest.mark.ranks
+@pytest.mark.oracle
 def test_every_step_is_that_of_the_plain_loop(tmp_path):
     cases = [(LOCAL, "value", True), (GOSSIP, "norm", False)]
 
@@ -163,6 +164,7 @@ class ShardedQuadratic(Quadratic):
 
 
 @pytest.mark.ranks
+@pytest.mark.oracle
 def test_the_fixed_point_is_the_minimizer_of_the_sum(tmp_path):
     variants = [
         {"drift_correction": False},

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import torch
 from support import few_bits
+from support.markers import in_full_matrix
 from support.threaded_rounds import on_threads, round_of
 from torch import nn
 
@@ -80,7 +81,10 @@ class Quadratic:
         return np.mean(on_threads(work, self.num_replicas), axis=0)
 
 
-@pytest.mark.parametrize(("method", "count"), [("average", 20), ("delayed", 10), ("nesterov", 10)])
+@pytest.mark.parametrize(
+    ("method", "count"),
+    [("average", 20), in_full_matrix("delayed", 10), in_full_matrix("nesterov", 10)],
+)
 def test_int2_ends_within_a_fifth_of_rounds_that_are_stable_at_three_times_the_lr(method, count):
     stable = [x for seed in range(count) if (x := Quadratic(seed, method)).is_stable()]
     assert len(stable) >= count / 4
@@ -298,7 +302,7 @@ def test_lost_zeros_and_bounds_are_named_once(name):
     assert "`weight`. Use compression='int4'" in text
 
 
-@pytest.mark.parametrize("name", ORDINARY)
+@pytest.mark.parametrize("name", [x if x == "Adam" else in_full_matrix(x) for x in ORDINARY])
 def test_ordinary_training_gets_no_warning(name):
     assert warnings_of(**ORDINARY[name]) == []
 

@@ -118,6 +118,7 @@ MATRICES = {
 @pytest.mark.ranks
 @pytest.mark.parametrize("order", ["adapt_then_combine", "overlap"])
 @pytest.mark.parametrize("name", MATRICES)
+@pytest.mark.oracle
 def test_gossip_is_the_product_with_a_dense_matrix(tmp_path, name, order):
     topology, matrix = MATRICES[name]
     run = Run(tmp_path, gossip(topology, order=order), ranks=4, precision="64-true")
@@ -162,6 +163,7 @@ def test_a_torus_of_nine_ranks(tmp_path):
 @pytest.mark.ranks
 @pytest.mark.parametrize("order", ["adapt_then_combine", "overlap"])
 @pytest.mark.parametrize("period", [2, 3, 5])
+@pytest.mark.oracle
 def test_periodic_global_averages(tmp_path, period, order):
     run = Run(tmp_path, gossip("ring", period, order=order), ranks=4, precision="64-true")
     average = np.full((4, 4), 0.25)
@@ -266,6 +268,7 @@ def test_the_change_of_a_round_by_hand():
 @pytest.mark.parametrize(
     ("first", "later", "expected"), [(6.9, 3.0, 5), (6.9, 2.0, 6), (11.0, 1.77, 7), (1.0, 16.0, 2)]
 )
+@pytest.mark.oracle
 def test_the_adaptive_period_by_hand(first, later, expected):
     # ⌈(6.9/3)^¼·4⌉ = ⌈4.93⌉, ⌈(6.9/2)^¼·4⌉ = ⌈5.45⌉, ⌈(11/1.77)^¼·4⌉ = ⌈6.32⌉, ⌈(1/16)^¼·4⌉ = 2
     period = AdaptivePeriod(4)

@@ -200,6 +200,7 @@ class OwnRows(Sampler):
 
 
 @pytest.mark.ranks
+@pytest.mark.oracle
 def test_updates_of_different_rows_are_exact_in_any_order(tmp_path):
     data = DataLoader(TensorDataset(torch.arange(400)), batch_size=4, sampler=OwnRows())
     settings = {"max_epochs": 3, "use_distributed_sampler": False}
@@ -300,6 +301,7 @@ def test_a_finder_may_train_before(tmp_path):
 
 @pytest.mark.ranks
 @pytest.mark.filterwarnings("ignore::lightning_sgd.OutsideIntendedUseWarning")
+@pytest.mark.oracle
 def test_a_filter_writes_one_part_of_each_gradient(tmp_path):
     num_weights = flat(Constant(sgd)).numel()
     run = Run(tmp_path, hogwild(update_filter=4), Constant(sgd), ranks=1)

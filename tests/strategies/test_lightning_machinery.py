@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import shutil
 from datetime import timedelta
 from functools import partial
@@ -64,7 +65,7 @@ def test_a_failed_asynchronous_write_raises_under_fsdp2(tmp_path):
 
 
 def test_gathered_adapters_give_no_warning_and_resume_exactly(tmp_path):
-    peft = pytest.importorskip("peft")
+    peft = importlib.import_module("peft")
     from torch.distributed.tensor import Shard, distribute_tensor
 
     class Adapted(Plain):

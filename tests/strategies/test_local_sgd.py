@@ -47,6 +47,7 @@ def local_sgd(**settings):
 @pytest.mark.ranks
 @pytest.mark.parametrize("num_ranks", [2, 4])
 @pytest.mark.parametrize("period", [1, 3])
+@pytest.mark.oracle
 def test_every_step_of_every_rank_is_that_of_plain_loops(tmp_path, num_ranks, period):
     run = Run(tmp_path, local_sgd(period=period), ranks=num_ranks, precision="64-true")
     close(run.trace, simulate(sgd, num_ranks, lambda step: step % period == 0), 1e-13)
@@ -179,6 +180,7 @@ def test_parameters_without_a_gradient(tmp_path):
 
 @pytest.mark.ranks
 @pytest.mark.parametrize("average", ["last", "tail"])
+@pytest.mark.oracle
 def test_one_shot_averaging(tmp_path, average):
     run = Run(tmp_path, local_sgd(period=None, average=average, tail_start=5), precision="64-true")
     trace = simulate(sgd, 2, lambda _: False)

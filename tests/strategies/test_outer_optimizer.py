@@ -56,6 +56,7 @@ class Outer:
 @pytest.mark.ranks
 @pytest.mark.parametrize("num_ranks", [1, 2, 4])
 @pytest.mark.parametrize(("name", "make"), [("nesterov", NESTEROV), ("adam", ADAM)])
+@pytest.mark.oracle
 def test_every_step_is_that_of_plain_loops(tmp_path, num_ranks, name, make):
     strategy = local_sgd(period=3, outer_optimizer=name)
     run = Run(tmp_path, strategy, ranks=num_ranks, precision="64-true")

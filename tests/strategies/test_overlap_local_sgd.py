@@ -126,6 +126,7 @@ def drawn(m=4, d=7):
     return (torch.randn(n, d, generator=generator, dtype=torch.float64) for n in (m, 1))
 
 
+@pytest.mark.oracle
 def test_a_boundary_is_the_product_with_the_matrix():
     models, anchor = drawn()
     expected = np.concatenate([models, anchor]).T @ boundary_matrix(4, 0.6)
@@ -199,6 +200,7 @@ def test_velocities_keep_their_proportion_to_positive_step_sizes():
 @pytest.mark.ranks
 @pytest.mark.parametrize("num_ranks", [2, 4])
 @pytest.mark.parametrize(("period", "beta"), [(1, 0.7), (2, 0.7), (3, 0.0)])
+@pytest.mark.oracle
 def test_every_step_of_every_rank_is_that_of_the_recursion(tmp_path, num_ranks, period, beta):
     strategy = overlap(period=period, anchor_momentum=beta)
     run = Run(tmp_path, strategy, ranks=num_ranks, precision="64-true")

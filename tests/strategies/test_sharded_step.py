@@ -68,6 +68,7 @@ def assert_follows(found, key, module):
 
 @pytest.mark.ranks
 @pytest.mark.parametrize("name", OPTIMIZERS)
+@pytest.mark.oracle
 def test_the_steps_are_those_of_whole_parameters(found, name):
     module, optimizer = by_hand(OPTIMIZERS[name])
     assert_follows(found, name, module)
@@ -101,6 +102,7 @@ def test_the_checks_find_norms_of_slices_that_are_taken_for_those_of_layers(foun
 
 @pytest.mark.ranks
 @pytest.mark.parametrize("name", ["Adam", "MaSS", "NovoGrad", "MLBFGS"])
+@pytest.mark.oracle
 def test_every_rank_has_its_share_of_the_state(found, name):
     _, optimizer = by_hand(OPTIMIZERS[name])
     rows = [x for s in optimizer.state.values() for x in s.values() if torch.is_tensor(x)]

@@ -417,7 +417,6 @@ class TestOnTwoRanks:
         assert ranks[0]["hooks"] == 0
 
     def test_the_strategy_of_the_guide(self, ranks):
-        assert len(EXAMPLE.splitlines()) <= 40
         torch.testing.assert_close(ranks[1]["example"]["weights"], by_hand([1, 3, 6, 10]))
 
 

@@ -1,6 +1,7 @@
 """What the probe finds in optimizers whose rules are known, and the step that LocalSGDStrategy scales accordingly."""
 
 import copy
+import importlib
 from functools import partial
 
 import pytest
@@ -119,7 +120,7 @@ def test_an_optimizer_that_cannot_be_scaled_warns(make, reason):
 
 
 def test_an_optimizer_without_a_learning_rate_is_told_to_set_one():
-    adafactor = pytest.importorskip("transformers.optimization").Adafactor
+    adafactor = importlib.import_module("transformers.optimization").Adafactor
     with pytest.warns(UserWarning, match="because its `lr` is None. Set it, .*relative_step=False"):
         assert not ScaledStep(adafactor(weights())).normalizes()
     assert ScaledStep(adafactor(weights(), lr=1e-3, relative_step=False)).normalizes()

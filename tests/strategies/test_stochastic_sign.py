@@ -67,6 +67,7 @@ def gradients(net, num_ranks, batch):
 
 
 @pytest.mark.ranks
+@pytest.mark.oracle
 def test_plain_signs_of_three_ranks_are_the_majority_by_hand(tmp_path):
     run = Run(tmp_path, strategy("sign"), Regression(plain), ranks=3, max_epochs=1)
     module = Regression(plain)

@@ -110,6 +110,7 @@ def test_shards_in_blocks_decide_as_a_server(monkeypatch, rule, weighting, on_de
         np.testing.assert_allclose(found[used], expected[used], rtol=1e-5)
 
 
+@pytest.mark.oracle
 def test_a_margin_pays_for_later_steps_by_hand():
     # Margins 3, −1, −1, −1: u = 3, 1, −1, −1, and the residual is 2, 0, 0, 0.
     ranks, used = shards("vote", "equal", 0.6), np.ones(NUM, dtype=bool)
@@ -184,6 +185,7 @@ def test_micro_batches_follow_the_server_and_resume(tmp_path, weighting, decay):
 @pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning")
 @pytest.mark.filterwarnings("ignore:`vote_weights` = .* less accurate")
 @pytest.mark.parametrize(("weighting", "decay"), [("worker", 0.6), ("coordinate", 0.5)])
+@pytest.mark.oracle
 def test_three_ranks_follow_the_server_and_resume_bitwise(tmp_path, weighting, decay):
     def fit(name, **settings):
         rule = {"feedback_rule": "vote", "vote_weights": weighting, "vote_decay": decay}

@@ -33,7 +33,7 @@ from support.warm_up import warm_up_training
 
 MARKS = [
     pytest.mark.ranks,
-    pytest.mark.skipif(sys.platform != "linux", reason="torchft has only Linux wheels"),
+    pytest.mark.usefixtures("torchft"),
     pytest.mark.filterwarnings("ignore:Checkpoint directory .* is not empty"),
     pytest.mark.filterwarnings("default:Fewer than 75% of the replicas"),
 ]

@@ -11,7 +11,7 @@ from multiprocessing.process import BaseProcess
 
 import pytest
 
-from lightning_sgd.catalogue import Plugin
+from lightning_sgd.catalogue import Method, Plugin
 from support.settings import LEFT_OUT
 
 FAMILIES = {
@@ -90,10 +90,15 @@ def only_in_full_matrix(items, *, keeps_matrices=False):
 
 
 def _values(item, families):
-    return {
-        (name, families.get(value.name, value.name) if isinstance(value, Plugin) else id(value))
-        for name, value in item.callspec.params.items()
-    }
+    return {(name, _key(value, families)) for name, value in item.callspec.params.items()}
+
+
+def _key(value, families):
+    if isinstance(value, Plugin):
+        return families.get(value.name, value.name)
+    if isinstance(value, Method) and families:
+        return value.plugins[0].kind
+    return id(value)
 
 
 def beyond_one_case_each(items):

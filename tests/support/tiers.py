@@ -30,22 +30,15 @@ def function_id(nodeid):
     return nodeid.partition("[")[0]
 
 
-def oracles(method):
-    """The tests that a method's results page lists beside the paper's equations."""
-    page = (ROOT / f"docs/experiments/{method.key}.md").read_text(encoding="utf-8")
-    for path, names in re.findall(r"\| `(tests/\S+)`, (.+) \|$", page, re.MULTILINE):
-        yield from (f"{path}::{name}" for name in re.findall(r"`(\w+)`", names))
-
-
 def mark_tiers(items):
     """Mark the recorded tests ``slow``, and the quick tests and the oracles ``core``."""
     slow = {line.split()[1] for line in SLOW.read_text(encoding="utf-8").splitlines()}
-    core = {test for method in CATALOGUE for test in oracles(method)}
     for item in items:
-        test = function_id(item.nodeid)
-        if test in slow:
+        is_slow = function_id(item.nodeid) in slow
+        is_quick = not (is_slow or item.get_closest_marker("ranks"))
+        if is_slow:
             item.add_marker(pytest.mark.slow)
-        if test in core or not (test in slow or item.get_closest_marker("ranks")):
+        if is_quick or item.get_closest_marker("oracle"):
             item.add_marker(pytest.mark.core)
 
 
@@ -60,7 +53,7 @@ def cpu_seconds():
 
 
 class CPUTimes:
-    """The plug-in behind ``--cpu-log`` and ``--write-durations``. Tests that did not run keep their line."""
+    """The plug-in behind ``--cpu-log`` and ``--write-durations``. Tests that exist but did not run keep their line."""
 
     def __init__(self):
         self.seconds, self.by_file = defaultdict(list), Counter()
@@ -91,10 +84,16 @@ class CPUTimes:
                 file.writelines(f"{x:.1f} {name}\n" for name, x in self.by_file.items())
         if config.getoption("--write-durations"):
             lines = map(str.split, SLOW.read_text(encoding="utf-8").splitlines())
-            means = {test: float(seconds) for seconds, test in lines}
+            means = {test: float(seconds) for seconds, test in lines if _exists(test)}
             means |= {test: fmean(seconds) for test, seconds in self.seconds.items()}
             slow = (f"{x:.1f} {test}\n" for test, x in sorted(means.items()) if x >= SLOW_SECONDS)
             SLOW.write_text("".join(slow), encoding="utf-8")
+
+
+def _exists(test):
+    file, *_, name = test.split("::")
+    path = ROOT / file
+    return path.is_file() and f"def {name}(" in path.read_text(encoding="utf-8")
 
 
 def methods_of(item):

@@ -32,6 +32,7 @@ POSITIVE = torch.tensor([1])
     ("norm", "worst", "loss"),
     [("l2", (0.7, 0.6), 0.01104774), ("linf", (0.5, 0.5), 0.02975042)],
 )
+@pytest.mark.oracle
 def test_one_step_on_logistic_regression_is_the_worst_case(norm, worst, loss):
     # By hand: the margin of (1, 1) is 7, and falls by ε‖w‖ in the dual norm, to 4.5 and 3.5.
     attack = LpAttack(norm, 0.5, steps=1, step_size=0.5, random_start=False)
@@ -43,6 +44,7 @@ def test_one_step_on_logistic_regression_is_the_worst_case(norm, worst, loss):
 
 @pytest.mark.parametrize(("norm", "dual"), [("l2", 2.0), ("linf", 1.0)])
 @pytest.mark.parametrize("shape", [(7,), (2, 3), (1, 4, 4)])
+@pytest.mark.oracle
 def test_linear_models_of_any_shape_in_closed_form(norm, dual, shape):
     generator = torch.Generator().manual_seed(0)
     w = torch.randn(math.prod(shape), generator=generator)

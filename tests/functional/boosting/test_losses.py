@@ -39,6 +39,7 @@ def scores_for(num_outputs):
 
 @EVERY
 @pytest.mark.parametrize("weights", [None, WEIGHTS], ids=["plain", "weighted"])
+@pytest.mark.oracle
 def test_both_derivatives_are_those_of_autograd(name, weights):
     loss, targets, num_outputs = CASES[name]
     scores = scores_for(num_outputs).requires_grad_()

@@ -13,6 +13,7 @@ SCORES = torch.randn(50, 1, dtype=torch.float64, generator=GENERATOR)
 INPUTS = torch.randn(50, 4, dtype=torch.float64, generator=GENERATOR)
 
 
+@pytest.mark.oracle
 def test_the_gradient_is_half_that_of_the_form_in_the_paper():
     first, second = BinaryLogistic().gradients(SCORES, LABELS)
     steps = SCORES.sin().requires_grad_()

@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 import torch
 from support import few_bits
+from support.markers import in_full_matrix
 
 from lightning_sgd._tensors import devices
 from lightning_sgd.functional.distributed.block_layout import BlockLayout
@@ -80,7 +81,7 @@ With an eighth fed back, it is twice a round's rounding error if that is random,
 """
 
 
-@each_format
+@pytest.mark.parametrize("kind", ["int2", in_full_matrix("int1")])
 def test_the_feedback_stays_bounded(kind):
     rng, num_rounds = np.random.default_rng(0), 3000
     moves = rng.normal(size=(num_rounds, 2, len(LAGS), 256))
@@ -101,7 +102,7 @@ def test_the_feedback_stays_bounded(kind):
     assert all(found[name] < limits[kind == "int1"] for name, limits in LAGS.items()), str(found)
 
 
-@each_format
+@pytest.mark.parametrize("kind", [in_full_matrix("int2"), "int1"])
 def test_unused_blocks_stay_and_used_ones_come_to_rest_without_subnormal_numbers(kind):
     ranks, origin = [ErrorFeedback(FORMATS[kind]) for _ in range(2)], torch.zeros(4 * 256)
     moves = torch.randn(2, 4 * 256, generator=torch.Generator().manual_seed(0))

@@ -48,6 +48,7 @@ def test_reads_of_a_fixed_age_are_those_of_the_delayed_recursion():
         np.testing.assert_allclose(w.numpy(), past[-1], rtol=1e-12)
 
 
+@pytest.mark.oracle
 def test_a_read_is_an_old_vector_and_some_entries_of_the_updates_since():
     """Equation 28 of the paper, where the masks can be any: every entry is one of 2^τ sums."""
     tau, reads, iterates = 3, [], [START.clone()]

@@ -48,6 +48,7 @@ def test_other_devices_pack_alike(monkeypatch):
 
 
 @pytest.mark.parametrize("num_votes", [1, 2, 3, 4, 5, 7, 8, 12, 31, 32, 64, 100])
+@pytest.mark.oracle
 def test_a_majority_is_the_sign_of_the_sum(num_votes):
     signs, ties = drawn(num_votes, 1000, seed=num_votes), drawn(1000, seed=1)
     total = (2 * signs.int() - 1).sum(dim=0)

@@ -29,6 +29,7 @@ def draws(sign, width, num=NUM, seed=0):
     return 2.0 * sign(GRADIENT.expand(num, -1), width, generator).double() - 1
 
 
+@pytest.mark.oracle
 def test_the_mean_of_the_signs_is_the_gradient_cut_at_b():
     signs = draws(sto_sign, 0.1)
     expected = torch.tensor([0.3, -1.0, 0.0, 1.0, -0.7], dtype=torch.float64)
@@ -39,6 +40,7 @@ def test_the_mean_of_the_signs_is_the_gradient_cut_at_b():
     assert ((signs.var(dim=0) - variance).abs() < 8 / math.sqrt(NUM)).all()
 
 
+@pytest.mark.oracle
 def test_gaussian_noise_gives_the_normal_distribution():
     found = (draws(dp_sign, 0.1).mean(dim=0) + 1) / 2
     expected = torch.from_numpy(norm.cdf(GRADIENT.double().numpy() / 0.1))

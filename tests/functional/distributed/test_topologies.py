@@ -46,6 +46,7 @@ def mesh(n):
 
 
 @pytest.mark.parametrize("n", TABLE)
+@pytest.mark.oracle
 def test_beta_is_as_published(n):
     graphs = (Ring(), Torus(), mesh(n), Exponential(), Hypercube())
     for graph, expected in zip(graphs, TABLE[n], strict=True):

@@ -101,6 +101,7 @@ def test_other_noise_is_found_and_where(law):
     )
 
 
+@pytest.mark.oracle
 def test_the_level_of_one_direction_is_that_of_the_test():
     rows = normal(100, 3000)
     for test in ("shapiro_wilk", "anderson_darling", "jarque_bera"):

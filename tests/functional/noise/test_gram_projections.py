@@ -41,6 +41,7 @@ ROWS = {
 
 
 @pytest.mark.parametrize("law", ROWS)
+@pytest.mark.oracle
 def test_drawn_in_the_span_and_by_long_directions_are_of_one_law(law):
     # The oracle draws directions in all coordinates, and multiplies.
     rows = ROWS[law]()

@@ -41,6 +41,7 @@ def test_by_hand():
     assert found.covariance == pytest.approx(expected[0, 1])
 
 
+@pytest.mark.oracle
 def test_it_is_the_estimate_from_a_small_and_a_large_batch():
     rows = torch.randn(8, 30, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     found = gradient_noise(rows, batch_size=4)
@@ -122,6 +123,7 @@ def test_a_gradient_that_cannot_be_seen_has_no_upper_end():
     assert (exact.value, exact.low, exact.high) == (0, 0, 0)
 
 
+@pytest.mark.oracle
 def test_steps_are_those_of_the_quadratic_model():
     # One step on ½w² from w = 1 with a gradient 1 + noise/√B: the best step gains ½/(1 + scale/B).
     scale = 30.0

@@ -66,6 +66,7 @@ def p_by_stephens(adjusted):
 
 @pytest.mark.parametrize("law", LAWS)
 @pytest.mark.parametrize("num", SIZES)
+@pytest.mark.oracle
 def test_shapiro_wilk_is_that_of_scipy(num, law):
     # SciPy's normal quantiles are good to nine digits, and its p-value follows them.
     x = samples_of(law, num)
@@ -91,6 +92,7 @@ def test_shapiro_wilk_is_its_definition_to_float64(num):
 
 @pytest.mark.parametrize("law", LAWS)
 @pytest.mark.parametrize("num", SIZES)
+@pytest.mark.oracle
 def test_anderson_darling_is_that_of_scipy(num, law):
     x = samples_of(law, num)
     statistic, p = anderson_darling(torch.from_numpy(x))

@@ -40,6 +40,7 @@ def by_numpy(x, levels):
 # The paper's estimator
 
 
+@pytest.mark.oracle
 def test_four_numbers_by_hand():
     # mean ln|Y| = (ln 3 + ln 7)/2 = 1.52226, mean ln|x| = 0.79451, over ln 2.
     result = log_moment_tail_index(torch.tensor([1.0, 2.0, 3.0, 4.0]))
@@ -63,6 +64,7 @@ def test_the_scale_does_not_matter(scale):
         assert estimate(scale * x).alpha == pytest.approx(estimate(x).alpha, rel=1e-9)
 
 
+@pytest.mark.oracle
 def test_the_block_length_is_the_largest_divisor_up_to_the_root():
     x = stable(1.5, 1200)
     sqrt, thirty = log_moment_tail_index(x), log_moment_tail_index(x, 30)
@@ -73,6 +75,7 @@ def test_the_block_length_is_the_largest_divisor_up_to_the_root():
 
 
 @pytest.mark.parametrize("alpha", ALPHAS)
+@pytest.mark.oracle
 def test_the_index_of_stable_samples_is_found(alpha):
     K, K1 = 2**18, 16
     x = stable(alpha, K)

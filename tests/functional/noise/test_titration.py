@@ -42,6 +42,7 @@ def network(seed=0):
 
 
 @pytest.mark.parametrize(("gamma", "temperature"), [(0.9, 1.0), (0.9, 2.0), (0.6, 1.0)])
+@pytest.mark.oracle
 def test_two_linear_classes_have_a_closed_form(gamma, temperature):
     sigmas, num = np.array([0.5, 1.0, 3.0]), 100_000
     curve = titration_curve(

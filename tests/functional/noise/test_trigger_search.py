@@ -26,6 +26,7 @@ def task(num_classes=8, target=None):
     return nn.Sequential(nn.Flatten(), nn.Dropout(), layer), inputs.view(-1, 1, 8, 8)
 
 
+@pytest.mark.oracle
 def test_the_trigger_is_the_pixel_with_the_opacity_of_the_closed_form():
     model, inputs = task(target=3)
     found = trigger_scan(model, inputs)

@@ -26,6 +26,7 @@ def test_full_batch_limit_is_deterministic_nesterov():
     assert best.gamma == pytest.approx((root - 1) / (root + 1), rel=1e-8)
 
 
+@pytest.mark.oracle
 def test_gaussian_example_in_three_dimensions():
     best = mass_hyperparameters(L=1.0, L1=4 + 2.0**-10, mu=2.0**-10, kappa_tilde=5.0, batch_size=1)
     assert (best.eta1, best.eta2, best.gamma) == pytest.approx(
@@ -43,6 +44,7 @@ def test_gaussian_example_in_three_dimensions():
         (512, 35.5, None),
     ],
 )
+@pytest.mark.oracle
 def test_numbers_of_steps_of_the_gaussian_example(batch_size, steps, steps_of_sgd):
     best = mass_hyperparameters(**SPECTRUM, batch_size=batch_size)
     assert 1 / best.alpha == pytest.approx(steps, abs=0.06)
@@ -50,6 +52,7 @@ def test_numbers_of_steps_of_the_gaussian_example(batch_size, steps, steps_of_sg
         assert best.kappa_m == pytest.approx(steps_of_sgd, abs=0.06)
 
 
+@pytest.mark.oracle
 def test_steps_fall_with_slope_one_then_a_half_then_not_at_all():
     # 1/α over doublings of the batch size; between the two critical sizes the slope crosses ½.
     sizes = 2 ** np.arange(16)

@@ -46,6 +46,7 @@ def gradient(net, step=0):
     return net[0].weight.grad
 
 
+@pytest.mark.oracle
 def test_by_hand():
     # W = (3, 4), ν = 1: W = (0.6, 0.8), s = 0.2; bias and mean × 0.2, variance × 0.04.
     weight, bias, mean, variance = (torch.tensor(v) for v in ([[3.0, 4.0]], [5.0], [10.0], [2.0]))
@@ -109,6 +110,7 @@ def test_gradients_are_orthogonal_and_sgd_only_makes_weights_longer():
     ],
     ids=["SGD", "Adam"],
 )
+@pytest.mark.oracle
 def test_the_same_path_at_another_norm(make, power):
     # (w, η, state of g) and (cw, c²η, state of g/c) point in the same direction for all time.
     ours, theirs, lr, c = network(), network(), 0.05, 0.37

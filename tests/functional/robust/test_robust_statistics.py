@@ -66,6 +66,7 @@ def test_what_no_majority_says_is_nothing():
     assert majority([3, 3, 4, 4]) is None
 
 
+@pytest.mark.oracle
 def test_momentum_by_hand():
     momentum = torch.zeros(2, 1)
     for gradient, expected in [((1.0, 2.0), (0.1, 0.2)), ((3.0, 0.0), (0.39, 0.18))]:

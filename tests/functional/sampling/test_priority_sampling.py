@@ -55,6 +55,7 @@ def test_gain_by_hand():
     assert ps.batch_size_gain(torch.zeros(5)) == 1.0
 
 
+@pytest.mark.oracle
 def test_the_gain_is_that_of_the_paper():
     for seed in range(20):
         scores = torch.rand(30, generator=torch.Generator().manual_seed(seed)).double()
@@ -64,6 +65,7 @@ def test_the_gain_is_that_of_the_paper():
 
 
 @pytest.mark.parametrize(("b", "num", "expected"), [(32, 96, 2.0), (128, 640, 2.666667)])
+@pytest.mark.oracle
 def test_threshold_by_hand(b, num, expected):
     assert ps.presample_threshold(num, b) == pytest.approx(expected, abs=1e-6)
 

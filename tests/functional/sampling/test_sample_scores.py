@@ -73,6 +73,7 @@ def take(function, outputs, target, settings):
 
 
 @LOSS
+@pytest.mark.oracle
 def test_scores_are_gradient_norms_of_single_samples(function, shape, target, settings):
     outputs = torch.randn(shape, generator=GENERATOR)
     scores = sample_losses.sample_scores(*take(function, outputs, target, settings))

@@ -57,6 +57,7 @@ def buffer(optimizer, weight):
 
 
 @pytest.mark.parametrize("batch_size", [2, 4, 8])
+@pytest.mark.oracle
 def test_gradient_of_a_linear_layer(batch_size):
     for batch_norm in (False, True):
         net = network(batch_norm)
@@ -139,6 +140,7 @@ def test_batch_norm_takes_one_from_every_step():
 
 @pytest.mark.parametrize("steps", [0, 50, 299])
 @pytest.mark.parametrize("norm_of", ["fro", "spectral"])
+@pytest.mark.oracle
 def test_stationarity_gap_bounds_the_tail_of_the_spectrum(steps, norm_of):
     decay, batch_size = 0.05, 4
     net = network()
@@ -185,6 +187,7 @@ def test_trajectory_bound_is_never_violated(name):
         assert (sigma > 0.3).sum() <= bound
 
 
+@pytest.mark.oracle
 def test_the_papers_form_can_be_violated_while_the_norm_falls():
     # Weights that only shrink keep their rank for ever, whatever the formula for large times says.
     weight = torch.eye(300).double()

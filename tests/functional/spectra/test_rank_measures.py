@@ -56,6 +56,7 @@ def normal(*shape, seed=0):
 
 
 @pytest.mark.parametrize("matrix", [False, True])
+@pytest.mark.oracle
 def test_of_two_one_one_by_hand(matrix):
     # Σσ² = 6, Σσ⁴ = 18, Σσ = 4; p = (½, ¼, ¼) has entropy 1½ log 2; p = (⅔, ⅙, ⅙) has log 6 − ⅔ log 4.
     expected = {

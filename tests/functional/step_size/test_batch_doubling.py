@@ -16,6 +16,7 @@ H = np.diag([1.0, 0.8, 0.65, 0.5])
 CONSTANTS = constants_of_moments(*map(torch.from_numpy, (H, fourth_moment(H, np.eye(4)), 0.01 * H)))
 
 
+@pytest.mark.oracle
 def test_the_published_plan():
     plan = doubling_plan(CONSTANTS, 26_112)
     assert [phase.batch_size for phase in plan] == [6, 12, 24, 48, 96, 192, 384]

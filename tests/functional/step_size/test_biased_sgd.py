@@ -87,6 +87,7 @@ def grid():
 
 
 @pytest.mark.parametrize("setting", list(grid()), ids=lambda setting: setting[0])
+@pytest.mark.oracle
 def test_one_step_is_the_semidefinite_programme(setting):
     # 108 settings: the closed form, or the search over one number, is the optimum of the solver.
     assumption, m, L, G2, alpha, U, delta, c = setting
@@ -183,6 +184,7 @@ def test_best_steps(assumption, alpha, U_next):
 @pytest.mark.parametrize("assumption", ASSUMPTIONS)
 @pytest.mark.parametrize(("delta", "c"), [(0.0, 0.0), (0.03, 0.0), (0.0, 0.2), (0.05, 0.1)])
 @pytest.mark.parametrize("U", [0.1, 1.0, 20.0])
+@pytest.mark.oracle
 def test_no_step_of_a_dense_grid_is_better(assumption, delta, c, U):
     def bound(alpha):
         return biased_sgd_step_bound(problem(assumption), alpha, U, delta, c).U_next
@@ -197,6 +199,7 @@ def limit(assumption, alpha, delta, num_steps):
     return biased_sgd_bound(problem(assumption), [alpha] * num_steps, 5.0, delta)[-1]
 
 
+@pytest.mark.oracle
 def test_floor_by_hand_and_limits_of_constant_steps():
     # 2·0.01/(1 − 2·0.01) = 0.0204; constant steps stop above it, the closer the smaller they are.
     here = problem("strongly_convex")

@@ -46,6 +46,7 @@ def approximately(*values, digits=6):
 # By hand
 
 
+@pytest.mark.oracle
 def test_four_points():
     # ±e₁ and ±e₂ with residuals ±1: H = I/2, E[‖x‖²xxᵀ] = H, Σ = H.
     x = torch.tensor([[1.0, 0.0], [-1.0, 0.0], [0.0, 1.0], [0.0, -1.0]])
@@ -58,6 +59,7 @@ def test_four_points():
     assert found.kappa == pytest.approx(1)
 
 
+@pytest.mark.oracle
 def test_gaussian_features_with_a_spectrum_like_one_over_k():
     found = gaussian(SPECTRUM)
     values = found.R2, critical_batch_size(found), max_learning_rate(found, 1)
@@ -183,6 +185,7 @@ def test_steps_to_a_target_stop_falling_at_the_critical_batch_size():
     assert at / very_large == pytest.approx(2, rel=0.1)
 
 
+@pytest.mark.oracle
 def test_five_dimensions():
     h = np.array([1.0, 0.8, 0.6, 0.5, 0.4])
     gamma = max_learning_rate(gaussian(h), 4) / 2

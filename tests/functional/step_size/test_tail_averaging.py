@@ -84,6 +84,7 @@ def bound(b, num_steps, tail_start, num_ranks=1):
 
 @pytest.mark.parametrize("num_ranks", [1, 4])
 @pytest.mark.parametrize("b", [3, 8, 22, 50])
+@pytest.mark.oracle
 def test_the_bound_holds(b, num_ranks):
     num_steps = 4000 // b
     for tail_start in (250 // b, num_steps // 2):
@@ -91,6 +92,7 @@ def test_the_bound_holds(b, num_ranks):
         assert found <= bound(b, num_steps, tail_start, num_ranks).total
 
 
+@pytest.mark.oracle
 def test_the_bound_in_numbers():
     # 4·σ̂²/(b·N) = 4·0.5/5000, and a bias that 5000 steps have removed.
     found = bound(1, 10_000, 5000)

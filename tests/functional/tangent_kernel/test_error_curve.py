@@ -32,6 +32,7 @@ def random_problem(seed, size, decay):
     lr=st.floats(0, 2),
     num_products=st.integers(1, 12),
 )
+@pytest.mark.oracle
 def test_the_error_lies_between_the_bounds(seed, size, decay, lr, num_products):
     kernel, residual, values, energies = random_problem(seed, size, decay)
     curve = ErrorCurve.measure(kernel, residual, num_products)
@@ -87,6 +88,7 @@ def test_momentum_shrinks_each_direction_as_torch_does(nesterov, largest):
     assert (factors <= 1).tolist() == (lr * values <= step.limit).tolist()
 
 
+@pytest.mark.oracle
 def test_a_linear_model_follows_its_curve():
     torch.manual_seed(0)
     model = nn.Linear(8, 3).double()

@@ -45,6 +45,7 @@ TABLE = {
 
 
 @pytest.mark.parametrize("dim", TABLE)
+@pytest.mark.oracle
 def test_the_spectrum_on_the_sphere(dim):
     found = sphere_spectrum(dim, 60)
     for degree, expected in TABLE[dim].items():
@@ -61,6 +62,7 @@ def test_the_kernel_at_known_angles():
     assert relu_kernel(cosines).tolist() == pytest.approx([1 / 2, 1 / 6, 0.0, 0.0])
 
 
+@pytest.mark.oracle
 def test_a_wide_network_has_this_kernel():
     x = sphere(60, 3)
     kernel = TangentKernelOperator(TwoLayers(6000, 3), x)

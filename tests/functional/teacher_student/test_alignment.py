@@ -18,6 +18,7 @@ def at(*polar):
     return torch.tensor(rows, dtype=torch.float64)
 
 
+@pytest.mark.oracle
 def test_angles_and_masses_by_hand():
     found = align(at((1.0, 0.1), (2.0, math.pi - 0.3), (0.0, 0.0)), TEACHERS)
     assert found.angles[:2].tolist() == pytest.approx([0.1, 0.3], rel=1e-12)

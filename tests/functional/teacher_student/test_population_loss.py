@@ -36,6 +36,7 @@ def squared_errors(weight, teacher, x, activate):
 
 
 @BOTH
+@pytest.mark.oracle
 def test_the_loss_is_the_integral_over_all_directions(activation):
     loss, activate = LOSSES[activation]
     weight, teacher = draws(5, 2), draws(3, 2, seed=1)
@@ -57,6 +58,7 @@ def test_the_loss_is_the_mean_over_samples(activation):
     assert 4 * error < 0.05 * errors.mean()
 
 
+@pytest.mark.oracle
 def test_one_step_by_hand():
     # f = 4|x₁| and f* = |x₂|: L = ½(16 + 1 − 16/π), and the gradient is 16 − 8/π along x₁.
     weight = torch.tensor([[2.0, 0.0]], dtype=torch.float64, requires_grad=True)

@@ -58,6 +58,7 @@ def rules(num_ranks):
 
 @pytest.mark.ranks
 @pytest.mark.parametrize("num_ranks", [2, 3, 5])
+@pytest.mark.oracle
 def test_what_ranks_compute_together_is_what_one_computes_alone(tmp_path, num_ranks):
     lengths = 1, num_ranks - 1, num_ranks, 10, 1003
 

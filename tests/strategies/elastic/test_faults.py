@@ -63,6 +63,7 @@ def with_restart(job, victim, held_at, fault, **settings):
     ],
     ids=["computing", "exchange", "vote", "resumable"],
 )
+@pytest.mark.oracle
 def test_a_killed_replica_is_dropped_and_recovers(job, fault, held_at, loader):
     job.settings["outer_optimizer"] = "nesterov"
     results = with_restart(job, 0, held_at, fault, model=partial(Net, loader=loader))
@@ -272,6 +273,7 @@ def test_losing_the_source_of_a_recovery(job):
 
 
 @pytest.mark.parametrize(("number", "step"), [(3, 12), (9, 30)], ids=["round", "final average"])
+@pytest.mark.oracle
 def test_a_vote_that_only_some_complete(job, number, step):
     """Replica 1 misses the result, so the others commit alone."""
 

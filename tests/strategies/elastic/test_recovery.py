@@ -152,6 +152,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("case", CASES)
+@pytest.mark.oracle
 def test_continues_as_if_it_had_trained_from_the_start(job, case):
     if case == "EMA" and IS_OLDER:
         pytest.skip("WeightAveraging needs Lightning 2.6")

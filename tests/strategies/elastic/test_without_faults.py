@@ -29,6 +29,7 @@ from lightning_sgd.cli import main
 pytestmark = MARKS
 
 
+@pytest.mark.oracle
 def test_matches_a_plain_loop_and_validates_the_last_round(job, capsys):
     job.lighthouse()
     logger = CSVLogger(job.folder, "logs", version="")
@@ -71,6 +72,7 @@ class DirectNet(AdamNet):
         (2, 2, {"compression": "int2", "lr_compensation": True}),
     ],
 )
+@pytest.mark.oracle
 def test_weights_are_bitwise_those_of_local_sgd(job, num_replicas, size, settings):
     model = partial(AdamNet if "lr_compensation" in settings else Net, batch_norm=True)
     settings = {"period": 4} | settings

@@ -1,9 +1,12 @@
-"""A name with an underscore is private to its module, or to its class and the subclasses."""
+"""Fail on the use of an underscored name outside its module, or outside its class and the subclasses."""
 
 import ast
+import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
+FOLDERS = "lightning_sgd", "callbacks", "strategies"
 
 HOMONYMS = {
     "_fused_sgd_",
@@ -17,7 +20,8 @@ HOMONYMS = {
 """Names that we define too, but read on objects of torch or the standard library."""
 
 
-def defined_in(nodes):
+def defined_in(nodes: list[ast.AST]) -> Iterator[str]:
+    """Yield the functions, classes, variables and attributes that a file defines."""
     for node in nodes:
         if isinstance(node, (ast.FunctionDef, ast.ClassDef)):
             yield node.name
@@ -27,12 +31,13 @@ def defined_in(nodes):
             yield node.attr
 
 
-def is_own(node):
+def is_own(node: ast.AST) -> bool:
+    """Return whether a node is an attribute of ``self``, ``cls`` or ``super()``."""
     owner = node.value if isinstance(node, ast.Attribute) else None
     return getattr(getattr(owner, "func", owner), "id", None) in {"self", "cls", "super"}
 
 
-def crossings(sources):
+def crossings(sources: dict[str, str]) -> Iterator[tuple[str, str]]:
     """Yield each file with the private names that it imports from another, or reads on another's objects."""
     files = {path: list(ast.walk(ast.parse(text))) for path, text in sources.items()}
     ours = {name for nodes in files.values() for name in defined_in(nodes)} - HOMONYMS
@@ -47,15 +52,10 @@ def crossings(sources):
         yield from ((path, x) for x in sorted(used) if x[0] == "_" and not x.endswith("__"))
 
 
-def test_no_module_uses_a_private_name_of_another():
-    tops = "lightning_sgd", "callbacks", "strategies"
-    paths = (path for top in tops for path in (ROOT / top).rglob("*.py"))
-    assert not list(crossings({path: path.read_text("utf-8") for path in paths}))
-
-
-def test_imports_and_attributes_are_found():
-    sources = {
-        "_a.py": "class A:\n def _read(self): self._written = self._inherited = 1",
-        "b.py": "from lightning_sgd import _a, _imported\na._written = a._read(self._inherited)",
-    }
-    assert [name for _, name in crossings(sources)] == ["_imported", "_read", "_written"]
+if __name__ == "__main__":
+    files = (file for folder in FOLDERS for file in sorted((ROOT / folder).rglob("*.py")))
+    found = crossings({str(file.relative_to(ROOT)): file.read_text("utf-8") for file in files})
+    sys.exit(
+        "\n".join(f"{path}: error: `{name}` is private to another file" for path, name in found)
+        or None
+    )
