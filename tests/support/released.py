@@ -70,7 +70,8 @@ def public_members(cls, entry):
 
 def signature(value):
     """Return the named parameters of one of our functions or classes, or an empty string."""
-    is_callable = inspect.isroutine(value) or inspect.isclass(value)
+    # `isroutine` alone accepts a `cached_property`.
+    is_callable = callable(value) and (inspect.isroutine(value) or inspect.isclass(value))
     if not is_callable or not getattr(value, "__module__", "").startswith(ROOT):
         return ""
     try:
