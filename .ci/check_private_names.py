@@ -55,7 +55,6 @@ def crossings(sources: dict[str, str]) -> Iterator[tuple[str, str]]:
 if __name__ == "__main__":
     files = (file for folder in FOLDERS for file in sorted((ROOT / folder).rglob("*.py")))
     found = crossings({str(file.relative_to(ROOT)): file.read_text("utf-8") for file in files})
-    sys.exit(
-        "\n".join(f"{path}: error: `{name}` is private to another file" for path, name in found)
-        or None
-    )
+    errors = [f"{path}: error: `{name}` is private to another file" for path, name in found]
+    if errors:
+        sys.exit("\n".join(errors))

@@ -28,7 +28,9 @@ def find_blocks(language: str) -> list[str]:
 def run(block: str, *arguments: str) -> None:
     """Run Python, and exit unless it succeeds and every plug-in of the block has reported."""
     command = [sys.executable, *arguments]
-    done = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)  # noqa: S603
+    done = subprocess.run(  # noqa: S603 - the code is that of our own README
+        command, capture_output=True, encoding="utf-8", check=False
+    )
     output = done.stdout + done.stderr
     names = re.findall(r"lightning_sgd\.(\w+(?:Monitor|Strategy))", block)
     if done.returncode or not all(f"{name}: " in output for name in names):

@@ -1,4 +1,4 @@
-"""Try whether LightningCLI works with the installed jsonargparse."""
+"""Check that LightningCLI works with the installed jsonargparse."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from lightning_sgd._run.preflight import Finding
 from lightning_sgd._system.commands import PROG
 from lightning_sgd.cli.errors import UsageError
 
-PARSER, SUBJECT = "jsonargparse", "LightningCLI"
+PARSER = "jsonargparse"
+SUBJECT = "LightningCLI"
 CONFIG = """
 seed_everything: false
 model: lightning.pytorch.demos.boring_classes.BoringModel

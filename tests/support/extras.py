@@ -40,7 +40,7 @@ def skipping_missing_extras():
         if module is None or os.environ.get("CI"):
             raise
         reason = f"needs {module}, of the extra `{MISSING[module]}`"
-        pytest.skip(reason, allow_module_level=True)
+        pytest.skip(reason, allow_module_level=True)  # also while a file is collected
 
 
 def _missing_module(error):

@@ -81,22 +81,23 @@ def only_in_full_matrix(items, *, keeps_matrices=False):
         if item.get_closest_marker("matrix") and item not in omitted and not keeps_matrices:
             matrices[item.function].append(item)
     for cases in matrices.values():
-        families = FAMILIES if cases[0].get_closest_marker("matrix").kwargs.get("by_family") else {}
-        if families:  # so that tests choose different members
+        by_family = cases[0].get_closest_marker("matrix").kwargs.get("by_family")
+        if by_family:  # so that tests choose different members
             cases.sort(key=lambda item: sha256(item.name.encode()).digest())
-        values = {item: _values(item, families) for item in cases}
+        values = {item: _values(item, by_family) for item in cases}
         omitted |= values.keys() - covering(values)
     return omitted
 
 
-def _values(item, families):
-    return {(name, _key(value, families)) for name, value in item.callspec.params.items()}
+def _values(item, by_family):
+    return {(name, _key(value, by_family)) for name, value in item.callspec.params.items()}
 
 
-def _key(value, families):
+def _key(value, by_family):
+    """Values with the same key stand for each other."""
     if isinstance(value, Plugin):
-        return families.get(value.name, value.name)
-    if isinstance(value, Method) and families:
+        return FAMILIES.get(value.name, value.name) if by_family else value.name
+    if isinstance(value, Method) and by_family:
         return value.plugins[0].kind
     return id(value)
 
