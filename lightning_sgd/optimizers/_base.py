@@ -5,6 +5,7 @@ from __future__ import annotations
 import warnings
 from abc import abstractmethod
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any, ClassVar, NamedTuple, TypeAlias, overload
 
 import torch
@@ -178,6 +179,8 @@ class GroupwiseOptimizer(Optimizer):
         if obstacle is None and not kind.aligned:
             # A fused kernel would not fail here: it would silently combine elements of different places.
             obstacle = "available for mismatched strides"
+        if obstacle is None and kind.grad_dtype != kind.dtype:
+            obstacle = f"available for {kind.grad_dtype} gradients"
         device_type = kind.device.type
         # A tensor without content cannot be compared with a known result.
         if obstacle is None and device_type != "meta" and kernels.works(device_type, kind.dtype):
@@ -224,8 +227,11 @@ class GroupwiseOptimizer(Optimizer):
             self.register_load_state_dict_pre_hook(prepare),
             self.register_load_state_dict_post_hook(finish, prepend=True),
         ]
+        # torch announces another default. Kernels need this cast, and `finish_loading` restores the wider states.
+        preserve_dtype = getattr(torch.optim, "preserve_state_dtype_on_load", nullcontext)
         try:
-            super().load_state_dict(state_dict)
+            with preserve_dtype(False):
+                super().load_state_dict(state_dict)
         finally:
             for hook in hooks:
                 hook.remove()

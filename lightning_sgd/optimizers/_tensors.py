@@ -22,10 +22,12 @@ class TensorType(NamedTuple):
     Attributes:
         aligned: Whether parameter, gradient and states share their strides. Fused kernels walk through memory and
             silently pair the wrong elements otherwise.
+        grad_dtype: The dtype of the gradients, which ``Tensor.grad_dtype`` can make differ from ``dtype``.
     """
 
     device: torch.device
     dtype: torch.dtype
+    grad_dtype: torch.dtype
     aligned: bool
 
 
@@ -100,19 +102,20 @@ def tensors_by_type(
 
 def _by_type(owners: list[Tensor], lists: Lists) -> dict[TensorType, tuple[list[Tensor], Lists]]:
     """Split parallel lists by type; a single type, the usual case, needs no sorting tensor by tensor."""
-    params = lists[0]
+    params, grads = lists[:2]
     # Compared one by one: thousands of tuples at a time would wake the garbage collector.
     aligned = all(
         all(map(eq, map(Tensor.stride, params), map(Tensor.stride, tensors)))
         for tensors in lists[1:]
     )
+    types = {(p.device, p.dtype, grad.dtype) for p, grad in zip(params, grads, strict=True)}
     # Empty lists come here, too, and must give no type at all.
-    if aligned and len({(p.device, p.dtype) for p in params}) == 1:
-        return {TensorType(params[0].device, params[0].dtype, aligned=True): (owners, lists)}
+    if aligned and len(types) == 1:
+        return {TensorType(*types.pop(), aligned=True): (owners, lists)}
     rows: dict[TensorType, list[tuple[Tensor, ...]]] = {}
     for owner, *row in zip(owners, *lists, strict=True):
         aligned = len({tensor.stride() for tensor in row}) == 1
-        kind = TensorType(row[0].device, row[0].dtype, aligned)
+        kind = TensorType(row[0].device, row[0].dtype, row[1].dtype, aligned)
         rows.setdefault(kind, []).append((owner, *row))
     by_type = {}
     for kind, found in rows.items():

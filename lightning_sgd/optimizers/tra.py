@@ -244,6 +244,8 @@ class TRAdam(StagedOptimizer):
     def update(self, group: ParamGroup, kind: TensorType, portion: Portion) -> None:
         """Apply the Adam update."""
         params, grads, averages, squares, *largest = portion.tensors
+        if kind.grad_dtype != kind.dtype:  # `lerp_` does not promote dtypes
+            grads = [grad.to(kind.dtype) for grad in grads]
         beta1, beta2 = group["betas"]
         # float16 rounds second moments below 2⁻²⁴ to zero, and would round the default `eps` to zero too.
         eps = max(group["eps"], 2**-12) if kind.dtype == torch.float16 else group["eps"]

@@ -159,9 +159,37 @@ def test_every_implementation_makes_the_same_steps(make, implementation, plugin,
         skip = 0 if t < 2 else None
         run(slow, reference, steps=1, first=t, skip=skip)
         run(fast, params, steps=1, first=t, skip=skip)
-    for a, b in zip(reference, params, strict=True):
-        exact = {torch.float64: 1e-13, torch.float32: 3e-6, torch.bfloat16: 2e-2}[a.dtype]
-        torch.testing.assert_close(a, b, rtol=exact, atol=exact)
+        # Fused kernels round less often, and curvature from noisy gradients amplifies a last bit of bfloat16 to half
+        # of a weight. So each step is compared, to the last bit near 1, and the next starts from equal weights.
+        torch.testing.assert_close(reference[-1], params[-1], rtol=0, atol=2**-7)
+        params[-1].data.copy_(reference[-1].data)
+    exact = {torch.float64: 1e-13, torch.float32: 3e-6}[dtype]
+    torch.testing.assert_close(reference[:-1], params[:-1], rtol=exact, atol=exact)
+
+
+@pytest.mark.skipif(not hasattr(torch.Tensor, "grad_dtype"), reason="needs torch 2.10")
+@pytest.mark.filterwarnings("ignore:.fused=True. has no effect for some")
+@pytest.mark.parametrize(
+    ("dtype", "grad_dtype"),
+    [
+        (torch.bfloat16, torch.float32),
+        (torch.float32, torch.bfloat16),
+        (torch.float32, torch.float64),
+    ],
+    ids=str,
+)
+def test_gradients_may_have_another_dtype(make, implementation, dtype, grad_dtype):
+    reference, params = parameters(dtype), parameters(dtype)
+    for param in params[1:]:
+        param.grad_dtype = grad_dtype
+    optimizers = make(reference, weight_decay=0.1), make(params, weight_decay=0.1)
+    for t in range(3):
+        for a, b, grad in zip(reference, params, gradients(reference, t), strict=True):
+            a.grad, b.grad = grad.bfloat16().to(dtype), grad.bfloat16().to(b.grad_dtype)
+        for optimizer in optimizers:
+            optimizer.step()
+    rounding = 2 * torch.finfo(dtype).eps
+    torch.testing.assert_close(params, reference, rtol=rounding, atol=rounding)
 
 
 @pytest.mark.parametrize("maximize", [False, True])

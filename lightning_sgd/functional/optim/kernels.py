@@ -203,6 +203,8 @@ def squared_norms(tensors: list[Tensor], dtype: torch.dtype) -> Tensor:
         >>> squared_norms([torch.tensor([3.0, 4.0]), torch.ones(2, 2)], torch.float32)
         tensor([25.,  4.])
     """
+    if tensors[0].dtype.itemsize > dtype.itemsize:  # torch's norms do not narrow their input
+        return squared_norms(tensors, tensors[0].dtype).to(dtype)
     # A GPU adds up in a tree, so its rounding error does not grow with the number of elements as on a CPU.
     if tensors[0].device.type != "cpu":
         return torch.stack(torch._foreach_norm(tensors, 2, dtype)).square()

@@ -339,7 +339,8 @@ class MLBFGS(GroupwiseOptimizer):
         """Update one parameter group."""
         for kind, (owners, lists) in tensors_by_type(self, group, "momentum_buffer").items():
             params, _, buffers = lists
-            step = self.select_kernel(_KERNELS, group, kind)
+            # The kernel gets the directions, cast below, instead of the gradients.
+            step = self.select_kernel(_KERNELS, group, kind._replace(grad_dtype=kind.dtype))
             lr = lr_on(kind.device, group["lr"])
             directions = [self._directions[owner] for owner in owners]
             for _, (weights, wide, momenta) in portions((params, directions, buffers), None):
