@@ -11,7 +11,7 @@ from torch import Tensor
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, expect_one_of, is_finite_at_least
 from lightning_sgd.aggregation._aggregator import GramRule
-from lightning_sgd.functional.robust.geometric_median import median_among_rows, weiszfeld
+from lightning_sgd.functional.robust.geometric_median import median_rows, weiszfeld
 from lightning_sgd.functional.robust.stacked_rows import squared_distances
 
 Start: TypeAlias = Literal["mean", "zero"]
@@ -24,6 +24,8 @@ class GeometricMedian(GramRule):
     If that point is one of the rows, it is found exactly, otherwise by Weiszfeld's algorithm on the Gram matrix,
 
     .. math:: z \leftarrow \sum_i \beta_i x_i / \sum_i \beta_i, \qquad \beta_i = w_i / \max(\nu, \lVert x_i - z \rVert).
+
+    For two rows of equal weight, every point between them has the smallest sum, and the result is their mean.
 
     Half of the rows may be arbitrary; the error is at most κ = 4(1 + f/(n − 2f))² times the variance of the honest
     rows. With ``smoothing=0.1, num_iterations=3, start="zero"`` it is RFA as other libraries run it.
@@ -81,9 +83,8 @@ class GeometricMedian(GramRule):
         smoothing = self.smoothing
         if smoothing is None:
             # Weiszfeld's steps converge slowly, or stop too early, where the median is one of the rows.
-            exact = median_among_rows(gram, masses)
-            if exact is not None:
-                return torch.eye(len(gram), dtype=gram.dtype)[exact]
+            if exact := median_rows(gram, masses):
+                return torch.eye(len(gram), dtype=gram.dtype)[exact].mean(dim=0)
             # Relative to the rows, so that the result does not depend on the scale of the loss.
             smoothing = 1e-6 * _median_distance(gram)
         start = masses if self.start == "mean" else torch.zeros_like(masses)

@@ -100,6 +100,20 @@ def test_bulyan_selects_one_by_one():
     assert (selected @ rows.double()).flatten().tolist() == [2.0, 3.5, 1.0, 4.0, 0.0]
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+@pytest.mark.parametrize("order", [[0, 1], [1, 0], [0, 1, 1, 0]])
+def test_the_geometric_median_of_two_rows_is_their_mean(dtype, order):
+    for rows in torch.randn(20, 2, 40, generator=torch.Generator().manual_seed(0), dtype=dtype):
+        torch.testing.assert_close(GeometricMedian(0)(rows[order]), rows.mean(dim=0))
+        assert torch.equal(GeometricMedian(0, worker_weights=[1, 1.001])(rows), rows[1])
+
+
+def test_the_geometric_median_on_a_line_is_the_median():
+    rows = torch.tensor([[1.0], [900.0], [1.0], [3.0], [0.0], [4.0]]) * torch.tensor([3.0, 4.0])
+    # Inner products in float32 would move the rows off their line.
+    assert GeometricMedian(1)(rows.double()).tolist() == [6.0, 8.0]
+
+
 def test_geometric_median_of_another_library():
     rows = torch.tensor([[1.0, 2.0, 3.0], [4.0, 5.0, 6.0], [7.0, 8.0, 9.0]])
     result = get_aggregator("rfa", 1)(rows)

@@ -67,7 +67,7 @@ def median_among_rows(gram: Tensor, masses: Tensor) -> int | None:
     r"""Find the row that is the geometric median, at which Weiszfeld's algorithm would divide by zero.
 
     Row k is the median if the sum of the unit vectors from it to all other rows, times their masses, is no longer than
-    the mass at its own position.
+    the mass at its own position. Of two rows that are both medians, this is the first.
 
     Args:
         gram: Inner products of the rows, of shape (n, n).
@@ -77,6 +77,20 @@ def median_among_rows(gram: Tensor, masses: Tensor) -> int | None:
         >>> points = torch.tensor([[0.0], [1.0], [9.0]])
         >>> median_among_rows(points @ points.T, torch.ones(3))
         1
+    """
+    return min(median_rows(gram, masses), default=None)
+
+
+def median_rows(gram: Tensor, masses: Tensor) -> list[int]:
+    """Find the rows that are geometric medians, one per position, by the test of :func:`median_among_rows`.
+
+    There are two if all rows lie on a line, with half of the mass on each side of a gap. Every point between those two
+    is a median too.
+
+    Example:
+        >>> points = torch.tensor([[0.0], [1.0], [3.0], [9.0]], dtype=torch.float64)
+        >>> median_rows(points @ points.T, torch.ones(4))
+        [1, 2]
     """
     squares = squared_distances(gram)
     scale = gram.diagonal()
@@ -90,4 +104,11 @@ def median_among_rows(gram: Tensor, masses: Tensor) -> int | None:
     # The optimality condition at row k: zero is a subgradient of the sum of distances there.
     excess = lengths.clamp_min(0.0).sqrt() - own
     k = int(excess.argsort(stable=True)[0])
-    return k if float(excess[k]) <= 1e-9 * float(masses.sum()) else None
+    tolerance = 1e-9 * float(masses.sum())
+    if float(excess[k]) < -tolerance:  # a strict minimum is the only one
+        return [k]
+    found: list[int] = []
+    for row in (excess <= tolerance).nonzero().flatten().tolist():
+        if apart[row, found].all():
+            found.append(row)
+    return found
