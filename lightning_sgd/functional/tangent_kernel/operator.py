@@ -25,6 +25,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import Words, expect, expect_whole
+from lightning_sgd._tensors.activation_checkpointing import without_checkpointing
 from lightning_sgd._tensors.model_calls import logits_of
 from lightning_sgd.functional.evaluation_mode import evaluating
 from lightning_sgd.functional.precision import full_precision
@@ -56,8 +57,8 @@ class TangentKernelOperator:
     parameters. Gradient descent on half the mean squared error changes the residual r of these inputs to (I − lr · K) r
     in a step, to first order. With ``scales`` D the kernel is J D J^T / N.
 
-    Dropout and batch normalization run in evaluation mode, and half precision is upcast to float32. The module is not
-    modified; its weights must not change between products.
+    Dropout and batch normalization run in evaluation mode, activation checkpointing is off, and half precision is
+    upcast to float32. The module is not modified; its weights must not change between products.
 
     Cost of a product: about two training steps on the inputs. Memory: ``num_bytes``.
 
@@ -193,6 +194,7 @@ class TangentKernelOperator:
         with (
             evaluating(self._network),
             full_precision(),
+            without_checkpointing(),
             sdpa_kernel(SDPBackend.MATH),
             _without_cudnn() if recurrent else nullcontext(),
         ):
@@ -261,7 +263,7 @@ class _ForwardMode:
     def push_forward(self, tangents: Named) -> Tensor:
         with warnings.catch_warnings():
             # torch compiles some derivatives in a way that it has deprecated itself.
-            warnings.simplefilter("ignore", DeprecationWarning)
+            warnings.filterwarnings("ignore", "`torch.jit.script` is ")
             product: Tensor = torch.func.jvp(self._function, (self._params,), (tangents,))[1]
         return product
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import copy
 from functools import partial
 
 import pytest
 import torch
 from torch import nn
+from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 
 from lightning_sgd import TangentKernelOperator
 
@@ -198,3 +200,43 @@ def test_cudnn_keeps_its_flags_and_is_off_for_recurrent_layers_only(
     TangentKernelOperator(module, inputs(1, 3), forward) @ torch.ones(NUM)
     assert seen == {(not recurrent, True, "ieee")}
     assert cudnn.enabled
+
+
+SAVE_PRODUCTS = partial(create_selective_checkpoint_contexts, [torch.ops.aten.addmm.default])
+CHECKPOINTS = {
+    "plain": partial(checkpoint, use_reentrant=False),
+    "reentrant": partial(checkpoint, use_reentrant=True),
+    "selective": partial(checkpoint, use_reentrant=False, context_fn=SAVE_PRODUCTS),
+}
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("batch_size", [NUM, 4])
+@pytest.mark.parametrize("kind", CHECKPOINTS)
+def test_checkpointing_changes_no_product_and_stays_on_for_training(kind, batch_size, dtype):
+    def forward(net, x):
+        return CHECKPOINTS[kind](net[1:], net[0](x))
+
+    torch.manual_seed(0)
+    net = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 5), nn.Tanh(), nn.Linear(5, 3)).to(dtype)
+    x, vector = inputs(4).to(dtype), torch.randn(3 * NUM, dtype=torch.float64)
+    kernel = TangentKernelOperator(net, x, forward, batch_size)
+    expected = dense(copy.deepcopy(net), x) @ vector
+    for _ in range(2):
+        torch.testing.assert_close(kernel @ vector, expected, rtol=1e-5, atol=1e-5)
+    calls = []
+    net[1].register_forward_pre_hook(lambda *_: calls.append(1))
+    forward(net, x).sum().backward()
+    assert len(calls) == 2
+
+
+@pytest.mark.parametrize("batch_size", [NUM, 4])
+def test_a_reentrant_checkpoint_of_the_data_is_untrained_as_in_torch(batch_size):
+    def forward(net, x):
+        return net[1](CHECKPOINTS["reentrant"](net[0], x))
+
+    net = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 1))
+    x, vector = inputs(4), torch.ones(NUM, dtype=torch.float64)
+    found = TangentKernelOperator(net, x, forward, batch_size) @ vector
+    net[0].requires_grad_(False)
+    torch.testing.assert_close(found, dense(net, x) @ vector, rtol=1e-5, atol=1e-5)
