@@ -8,6 +8,8 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from inspect import getattr_static
+from types import FunctionType
 from typing import Any, NamedTuple
 
 import torch
@@ -23,6 +25,8 @@ from lightning_sgd.functional.spectra.features import choose_rows
 DATA, UNKNOWN, LEARNED = range(3)
 """Whether an input depends on trainable weights. Without gradient mode, as in a reentrant checkpoint, it is unknown."""
 DTYPES = torch.float16, torch.bfloat16, torch.float32, torch.float64
+GUARDS_TRACED_CALLS = torch.__version__ >= "2.14"
+"""Whether the compiler may guard the absence of pre-hooks where it traces ``Module.__call__``: 2.16 does, 2.13 not."""
 
 
 class Layer(NamedTuple):
@@ -171,7 +175,21 @@ def _ignore(*_: object) -> None:
 def _may_be_guarded(module: nn.Module) -> bool:
     """Return whether a new hook could cause a recompilation. By default, the absence of all hooks is not guarded."""
     has_guard = module._forward_pre_hooks or not torch._dynamo.config.skip_nnmodule_hook_guards
+    has_guard = has_guard or (GUARDS_TRACED_CALLS and _is_call_traced(module))
     return bool(has_guard and torch._dynamo.convert_frame.FRAME_COUNTER)
+
+
+def _is_call_traced(module: nn.Module) -> bool:
+    """Return whether the compiler would trace ``Module.__call__``, instead of going straight to ``forward``."""
+    kinds = "forward_pre_hooks", "forward_hooks", "backward_pre_hooks", "backward_hooks"
+    return (
+        any(getattr(module, f"_{kind}") for kind in kinds)
+        or any(getattr(nn.modules.module, f"_global_{kind}") for kind in kinds)
+        or type(module).__call__ is not nn.Module.__call__
+        or module._compiled_call_impl is not None
+        or "forward" in vars(module)
+        or not isinstance(getattr_static(module, "forward"), FunctionType)
+    )
 
 
 def _fits(x: Tensor, layer: Layer) -> bool:

@@ -7,6 +7,7 @@ import io
 import logging
 import re
 from collections import defaultdict
+from contextlib import nullcontext
 from functools import partial
 from unittest import mock
 
@@ -16,6 +17,7 @@ import torch
 from lightning.pytorch import Callback, LightningModule
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from support.pretrained import CausalLM
+from support.torch_versions import scripted
 from support.training import trainer
 from torch import nn
 from torch.nn import functional
@@ -24,6 +26,7 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from lightning_sgd import HardSampleMonitor, RankMe, RankMonitor
 from lightning_sgd.callbacks.rank_monitor import features
+from lightning_sgd.callbacks.rank_monitor.feature_hooks import FeatureHooks, Layer
 from lightning_sgd.functional.spectra.features import choose_rows, rank_and_variation
 
 
@@ -431,10 +434,9 @@ def test_a_skipped_last_batch_leaves_no_patch(tmp_path):
     assert "training_step" not in vars(model.trainer.strategy)
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")  # TorchScript
 def test_a_scripted_network_keeps_the_ranks_of_its_weights(tmp_path, caplog):
     with caplog.at_level(logging.INFO):
-        fit(tmp_path, Model(lambda: torch.jit.script(mlp())), loader(), monitor := watch())
+        fit(tmp_path, Model(lambda: scripted(mlp())), loader(), monitor := watch())
     assert unseen(caplog) == ["net.0.weight and 2 more"]
     assert monitor.history.times[-1] == 12
 
@@ -470,7 +472,43 @@ def test_nothing_is_compiled_again(tmp_path, caplog, way):
         assert unseen(caplog) == ["net.0.weight and 4 more"]
     else:
         assert all("feature_rank/net.2.weight" in logged.values[step] for step in (1, 7, 28))
-        assert unseen(caplog) == ["net.1.0.weight and 2 more"] * (way != "in place")
+        # In place, torch 2.13 leaves its own modules uncompiled.
+        assert unseen(caplog) == (["net.1.0.weight and 2 more"] if expected else [])
+
+
+class OwnCall(nn.Linear):
+    def __call__(self, x):
+        return super().__call__(x)
+
+
+def nothing(*_):
+    pass
+
+
+TRACED_CALLS = {
+    "plain": nothing,
+    "forward hook": lambda x: x.register_forward_hook(nothing),
+    "backward hook": lambda x: x.register_full_backward_hook(nothing),
+    "global hook": lambda _: nn.modules.module.register_module_forward_hook(nothing),
+    "own forward": lambda x: setattr(x, "forward", partial(nn.Linear.forward, x)),
+    "own call": lambda x: setattr(x, "__class__", OwnCall),
+}
+
+
+@pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor")  # torch's own, in tracing
+@pytest.mark.parametrize("in_place", [False, True])
+@pytest.mark.parametrize("kind", TRACED_CALLS)
+def test_the_hooks_fail_no_guard_of_a_compiled_layer(kind, in_place):
+    torch.compiler.reset()
+    layer, x = nn.Linear(4, 4), torch.ones(2, 4)
+    step = layer if in_place else torch.compile(lambda x: layer(x) + 1, backend="eager")
+    if in_place:
+        layer.compile(backend="eager")
+    hooks = FeatureHooks({"a": Layer(layer, -1, 4)}, {"a": 2}, x, lambda call, *args: call(*args))
+    with TRACED_CALLS[kind](layer) or nullcontext():
+        expected = step(x)
+        with torch._dynamo.config.patch(error_on_recompile=True):
+            assert torch.equal(hooks.run(layer, step, x), expected)
 
 
 # What it calls a collapse. The planted runs are in test_diagnoses.py.
