@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 import traceback
 from collections.abc import Callable, Iterable, Mapping
@@ -16,6 +17,16 @@ from torch.distributed.distributed_c10d import PrefixStore, Store
 MAX_NAMED, MAX_CHARACTERS = 8, 2000  # ranks or reports in a message; length of a report
 NO_STORE = "Rank 0 does not answer: it failed, was stopped, or its host is unreachable."
 EQUALLY_LONG = "Give every rank the same number of batches: a sampler that pads, drop_last, or limit_train_batches."
+
+# The backends raise these as plain RuntimeErrors, which only their texts tell apart.
+GLOO_ERRORS = "gloo", "Connection closed by peer", "Connection reset", "Timed out waiting"
+NCCL_ERRORS = (
+    r"NCCL [\w ]+ failed",
+    "NCCL Async Error",
+    "NCCL communicator was aborted",
+    "NCCL operation timed out",
+    "failed to get async error",
+)
 
 
 class ExchangeError(RuntimeError):
@@ -169,9 +180,9 @@ def is_failed_exchange(error: BaseException) -> bool:
     """Tell errors of communication from all others."""
     if isinstance(error, (dist.DistBackendError, dist.DistNetworkError)):
         return True
-    # gloo raises plain RuntimeErrors, which only their texts tell apart.
-    signs = ("gloo", "Connection closed by peer", "Connection reset", "Timed out waiting")
-    return isinstance(error, RuntimeError) and any(sign in str(error) for sign in signs)
+    if not isinstance(error, RuntimeError):
+        return False
+    return any(re.search(pattern, str(error)) for pattern in (*GLOO_ERRORS, *NCCL_ERRORS))
 
 
 class Connected(Protocol):

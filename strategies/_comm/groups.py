@@ -37,6 +37,8 @@ def group_for(
 ) -> dist.ProcessGroup:
     """Return a process group of some global ranks; all ranks ask for their disjoint groups at the same time.
 
+    The group inherits the GPU of the default group, from which NCCL splits it in a collective of all ranks.
+
     Args:
         role: Tells apart groups of the same ranks that are in use at the same time.
         backend: Default: that of the default group.
@@ -77,6 +79,7 @@ def close_groups(kept: list[list[object]], *, is_nccl: bool) -> None:
 
     def close() -> None:
         if is_nccl:  # whose `destroy_process_group` would wait for pending kernels
+            # Not `ProcessGroup.abort`: communicators that are aborted one by one can deadlock each other.
             with suppress(Exception):
                 _abort_process_group()
         kept.clear()

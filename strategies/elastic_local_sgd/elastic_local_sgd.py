@@ -248,10 +248,15 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
     def setup_distributed(self) -> None:
         """Connect the ranks of this replica. A single one gets no ``TCPStore``, which listens on every interface."""
         if self._replica_size == 1 and not dist.is_initialized():
-            is_cuda = self.root_device.type == "cuda"
-            backend = self.process_group_backend or ("nccl" if is_cuda else "gloo")
+            gpu = self.root_device if self.root_device.type == "cuda" else None
+            backend = self.process_group_backend or dist.get_default_backend_for_device(
+                gpu or "cpu"
+            )
             store = dist.HashStore()  # type: ignore[attr-defined]  # public, but not in its `__all__`
-            dist.init_process_group(backend, store=store, rank=0, world_size=1)
+            # Without `device_id`, NCCL takes the GPU that has the number of the rank.
+            dist.init_process_group(
+                backend, store=store, rank=0, world_size=1, timeout=self._timeout, device_id=gpu
+            )
             atexit.register(_destroy_process_group)
         super().setup_distributed()
 

@@ -208,6 +208,7 @@ SHARDED = {"model": of("support.devices.training.ShardedClassifier", hidden_size
         ("OverlapLocalSGDStrategy", REPLICAS | {"config": SHARDED}, 3),
         ("ByzantineStrategy", REPLICAS, 3),
         ("ElasticLocalSGDStrategy", {"num_replicas": 1, "trainer": TWO_RANKS}, 3),
+        ("ElasticLocalSGDStrategy", {"num_replicas": 1, "trainer": {"devices": 1}}, 1),
         ("OverlapLocalSGDStrategy", {"trainer": TWO_RANKS}, 2),
         ("LocalSGDStrategy", {"compression": "int8", "trainer": TWO_RANKS}, 1),
     ],

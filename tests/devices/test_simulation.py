@@ -62,6 +62,16 @@ def two_groups(x):
     work.wait()
 
 
+def lone_split(x):
+    dist.new_group([0], use_local_synchronization=True)
+    if dist.get_rank() and not x.is_cpu:
+        raise RuntimeError("spares rank 0 the timeout")
+
+
+def transposed(x):
+    dist.all_reduce(x.new_ones(2, 3).t())
+
+
 def early_read(x):
     assert torch.equal(x.to("cpu", non_blocking=True), torch.ones(2)), "read before it arrived"
 
@@ -75,7 +85,7 @@ ALONE = {
 } | ({float64: "no float64"} if KIND == "mps" else {})
 
 TOGETHER = {
-    cpu_collective: "CPU tensor",
+    lone_split: "not all ranks took part",
     tags: "swapped",
     unbatched_messages: "watchdog",
     two_groups: "two NCCL groups",
@@ -90,6 +100,29 @@ def test_finds_a_bug_on_one_device(bug, device):
     stream.violations.clear()
 
 
+@pytest.mark.needs("cuda")
+@pytest.mark.parametrize(
+    ("index", "use", "message"),
+    [
+        (None, dist.all_reduce, "no `device_id`"),
+        (1, dist.all_reduce, "is bound to"),
+        (1, lambda x: dist.all_reduce(x, group=dist.new_group()), "is bound to"),
+        (0, cpu_collective, "CPU tensor"),
+        (0, transposed, "with strides"),
+    ],
+)
+def test_finds_a_bug_in_a_group_of_one_rank(index, use, message, device):
+    backend = dist.get_default_backend_for_device(device)
+    bound = None if index is None else torch.device(device.type, index)
+    with pytest.raises(RuntimeError, match=message):
+        dist.init_process_group(
+            backend, store=dist.HashStore(), rank=0, world_size=1, device_id=bound
+        )
+        use(torch.ones(2, device=device))
+    dist.destroy_process_group()
+    stream.violations.clear()
+
+
 def with_gloo_then_on_the_device(bug, seconds, folder):
     for backend, device in (("gloo", "cpu"), (dist.get_default_backend_for_device(DEVICE), DEVICE)):
         dist.init_process_group(
@@ -98,6 +131,7 @@ def with_gloo_then_on_the_device(bug, seconds, folder):
             rank=int(os.environ["RANK"]),
             world_size=2,
             timeout=timedelta(seconds=seconds),
+            device_id=None if backend == "gloo" else device,
         )
         bug(torch.ones(2, device=device))
         dist.barrier()

@@ -198,6 +198,23 @@ def test_only_failures_of_exchanges_count_as_such():
     assert is_failed_exchange(RuntimeError("[gloo/unbound_buffer.cc] Timed out waiting 20ms"))
     assert not is_failed_exchange(RuntimeError("mat1 and mat2 shapes cannot be multiplied"))
     assert not is_failed_exchange(ValueError("gloo"))
+    assert not is_failed_exchange(RuntimeError("Unsupported Float8 type for NCCL reduction"))
+
+
+@pytest.mark.parametrize(
+    "text",  # they begin as the strings in the library of torch 2.16
+    [
+        "NCCL AllReduce failed: remote process exited or there was a network error",
+        "NCCL Recv failed in batch operation: unhandled system error",
+        "NCCL operation failed",
+        "NCCL Async Error: unhandled system error",
+        "NCCL operation timed out",
+        "NCCL communicator was aborted after a previous error",
+        "failed to get async error: internal error",
+    ],
+)
+def test_plain_errors_of_nccl_are_failed_exchanges(text):
+    assert is_failed_exchange(RuntimeError(text))
 
 
 @pytest.mark.ranks

@@ -1,6 +1,8 @@
 """A process group over gloo that enforces the rules of NCCL.
 
-- Tensors are on the device and dense, and do not change while an operation has them.
+- A group is bound to a device by its ``device_id``, or by that of the default group. torch would guess by the rank.
+- A new group is split from the default group, in a collective of all ranks.
+- Tensors are on the group's device and contiguous, and do not change while an operation has them.
 - Tags are ignored: a group runs one operation, or one batch of messages, after the other.
 - A group is used only after the operations of all others have been waited for.
 - ``wait`` neither blocks the host nor raises. An operation whose peer is gone never ends, and a host that blocks
@@ -15,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 import torch
 import torch.distributed as dist
 
-from support.devices.kernels import NAME, is_dense, on_host
+from support.devices.kernels import NAME, on_host
 from support.devices.stream import reject, stream
 
 BACKEND = "strict"
@@ -41,7 +43,10 @@ class Work(dist.Work):
         for tensor in (*read, *written):
             if tensor.is_cpu:
                 reject("NCCL got a CPU tensor")
-            if not is_dense(tensor) or not (tensor.is_floating_point() or tensor.dtype in INTEGERS):
+            if tensor.device != group.device:
+                reject(f"NCCL is bound to {group.device}, and got a tensor on {tensor.device}")
+            is_supported = tensor.is_floating_point() or tensor.dtype in INTEGERS
+            if not (is_supported and tensor.is_contiguous()):
                 reject(f"NCCL got {tensor.dtype} with strides {tensor.stride()}")
         if any(work.group is not group and not work.group.is_closed for work in _not_waited_for):
             reject("two NCCL groups are in flight")
@@ -94,6 +99,16 @@ class Group(dist.ProcessGroup):
         super().__init__(rank, size)
         self.gloo = dist.ProcessGroupGloo(store, rank, size, timeout)
         self.thread, self.is_closed = ThreadPoolExecutor(1), False
+        self.device = getattr(dist.group.WORLD, "device", None)
+
+    def bind(self, device_id):
+        self.device = device_id or self.device
+        if self.device is None:
+            reject("an NCCL group has no `device_id`")
+
+    def join_split(self):
+        if self.thread.submit(lambda: self.gloo.barrier().wait()).exception():
+            reject("not all ranks took part in splitting an NCCL group")
 
     def getBackendName(self):  # noqa: N802  # the name that torch calls
         return BACKEND
@@ -195,7 +210,10 @@ def register() -> None:
     """Make this the default backend of the device."""
     dist.Backend.register_backend(BACKEND, Group, devices=[NAME])
     dist.Backend.default_device_backend_map[NAME] = BACKEND
+    # torch 2.16 would attach its flight recorder, which needs a backend in C++.
+    getattr(dist.distributed_c10d, "_FR_SELF_RECORDING_BACKENDS", set()).add(BACKEND)
     plain_batch, plain_init = dist.batch_isend_irecv, dist.init_process_group
+    plain_new_group = dist.new_group
 
     def batch(ops):
         if not isinstance(ops[0].group, Group):
@@ -207,6 +225,20 @@ def register() -> None:
         )
         return [ops[0].group.batch(*kinds)]
 
-    dist.batch_isend_irecv = batch
-    # Gloo knows "cuda" but not this device, and so cannot be bound to it.
-    dist.init_process_group = lambda *args, device_id=None, **kwargs: plain_init(*args, **kwargs)
+    # `device_id` is kept from torch, which would also bind the groups of gloo: that knows "cuda", but not this device.
+    def init(*args, device_id=None, **kwargs):
+        plain_init(*args, **kwargs)
+        if isinstance(dist.group.WORLD, Group):
+            dist.group.WORLD.bind(device_id)
+
+    def new_group(ranks=None, timeout=None, backend=None, *, device_id=None, **kwargs):
+        is_member = ranks is None or dist.get_rank() in ranks
+        takes_part = is_member or not kwargs.get("use_local_synchronization")
+        if takes_part and backend in (None, BACKEND) and isinstance(dist.group.WORLD, Group):
+            dist.group.WORLD.join_split()
+        group = plain_new_group(ranks, timeout, backend, **kwargs)
+        if isinstance(group, Group):
+            group.bind(device_id)
+        return group
+
+    dist.batch_isend_irecv, dist.init_process_group, dist.new_group = batch, init, new_group
