@@ -148,6 +148,15 @@ def _may_add_state(module: LightningModule) -> bool:
     return type(module).on_load_checkpoint.__module__.partition(".")[0] not in LIBRARIES
 
 
+def is_legacy_format(file: Path) -> bool:
+    """Tell whether a local file has the format from before PyTorch 1.6, which 2.16 rejects under ``weights_only``."""
+    try:
+        with file.open("rb") as stream:
+            return LEGACY_MAGIC in stream.read(32)
+    except OSError:
+        return False
+
+
 def _read_metadata(path: str) -> bytes:
     try:
         files = get_filesystem(path)

@@ -15,8 +15,10 @@ from rich.text import Text
 from torch import Tensor
 from torch.serialization import get_unsafe_globals_in_checkpoint, safe_globals
 
+from lightning_sgd._run.checkpoint_checks import is_legacy_format
 from lightning_sgd._system.files import Archive
 from lightning_sgd._system.terminal import Name, console, printable, spell
+from lightning_sgd._tensors.serialization import load_on_cpu
 from lightning_sgd.cli._applied_weights import AppliedWeights, Weight
 from lightning_sgd.cli.errors import UsageError
 from lightning_sgd.cli.pretrained import (
@@ -192,7 +194,7 @@ def read_checkpoint(file: Path) -> object:
             _refuse_compressed(file)
         unknown = get_unsafe_globals_in_checkpoint(str(file)) if is_zip else []
         with safe_globals([(Unread, name) for name in unknown]):
-            return torch.load(file, map_location="cpu", weights_only=True, mmap=is_zip)
+            return load_on_cpu(file, mmap=is_zip)
     except FileNotFoundError:
         raise UsageError(missing_file("checkpoint", str(file))) from None
     except ReportError as error:
@@ -200,6 +202,12 @@ def read_checkpoint(file: Path) -> object:
     # What torch raises for a damaged or hostile file depends on the byte at which it gives up, and it advises to run
     # the code of the file.
     except Exception as error:
+        if is_legacy_format(file):
+            raise UsageError(
+                f"'{file}' has the format from before torch 1.6, and torch {torch.__version__} cannot read it safely: "
+                "nothing was run; if you trust it, convert it with "
+                "`torch.save(torch.load(FILE, 'cpu', weights_only=False), NEW_FILE)`"
+            ) from error
         raise UsageError(
             f"'{file}' is damaged, is not a checkpoint, or would run code when loaded: nothing was run"
         ) from error

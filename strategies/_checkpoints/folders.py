@@ -29,6 +29,7 @@ from lightning_sgd._inputs.validation import InputError
 from lightning_sgd._run.checkpoint_checks import read_manifest, reject
 from lightning_sgd._run.manifest import MANIFEST, PARTS, Manifest
 from lightning_sgd._system.files import Archive, Window, flush, hidden_name
+from lightning_sgd._tensors.serialization import load_on_cpu
 from lightning_sgd.strategies._checkpoints.contents import KEY, Checkpoint, Layout, with_ranks
 from lightning_sgd.strategies._checkpoints.foreign_objects import with_objects
 from lightning_sgd.strategies._checkpoints.leaves import Deferred, Place, filled, map_leaves
@@ -129,10 +130,9 @@ class PartReader:
             with Archive(window) as archive:
                 if archive.is_compressed or (archive.has_checksums and archive.first_damaged()):
                     self.reject(name, "is damaged")
-            window.seek(0)
             try:
                 with allowing(HARMLESS):
-                    return torch.load(window, map_location="cpu", weights_only=weights_only)
+                    return load_on_cpu(window, weights_only=weights_only)
             except pickle.UnpicklingError as error:
                 window.seek(0)
                 names = torch.serialization.get_unsafe_globals_in_checkpoint(window)

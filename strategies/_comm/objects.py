@@ -30,6 +30,7 @@ from torch.utils._pytree import tree_leaves
 
 from lightning_sgd._run.checkpoint_checks import Storages
 from lightning_sgd._system.files import Archive
+from lightning_sgd._tensors.serialization import load_on_cpu
 
 MAX_BROADCAST_BYTES = 2**36
 """Largest container that is broadcast: weights and optimizer state of a model with billions of parameters."""
@@ -114,11 +115,9 @@ def from_file(file: Path | io.BytesIO, limit: int, *, mmap: bool = False) -> Any
             if mmap and archive.is_compressed:
                 raise UnreadableError("it is compressed")
             records = Counter(record.file_size for record in archive.infolist())
-        if isinstance(file, io.BytesIO):
-            file.seek(0)
         # torch checks the indices of sparse tensors only on request.
         with allowing(HARMLESS), torch.sparse.check_sparse_tensor_invariants():
-            thing = torch.load(file, map_location="cpu", weights_only=True, mmap=mmap)
+            thing = load_on_cpu(file, mmap=mmap)
         # torch maps as many bytes as the pickle claims, whatever the record holds.
         mapped = Storages(thing).storages.values() if mmap else ()
         is_beyond = Counter(x.nbytes() for x in mapped if x.nbytes()) - records

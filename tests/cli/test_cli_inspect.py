@@ -9,6 +9,7 @@ import zipfile
 
 import pytest
 import torch
+from support.torch_versions import reads_legacy_format_safely
 from torch import nn
 
 
@@ -84,8 +85,24 @@ def test_objects_of_other_programs_are_skipped_and_do_not_run(show, weights):
     assert "it ran" not in text
 
 
-def test_files_of_older_versions_of_torch_are_read(show, weights):
-    assert len(rows(show(weights, _use_new_zipfile_serialization=False))) == 4
+def test_files_of_older_versions_of_torch_are_read_or_get_a_remedy(show, weights, capsys):
+    if reads_legacy_format_safely():
+        text = show(weights, _use_new_zipfile_serialization=False)
+    else:
+        with pytest.raises(SystemExit):
+            show(weights, _use_new_zipfile_serialization=False)
+        assert "weights_only=False" in capsys.readouterr().err
+        text = show(torch.load("saved.ckpt", "cpu", weights_only=False))
+    assert len(rows(text)) == 4
+
+
+@pytest.mark.parametrize("words", [("inspect", "old.ckpt"), ("export", "old.ckpt", "new.ckpt")])
+def test_the_older_format_is_named_if_it_cannot_be_read_safely(command, capsys, words):
+    content = {"pytorch-lightning_version": "1.0.0", "settings": argparse.Namespace()}
+    torch.save(content, "old.ckpt", _use_new_zipfile_serialization=False)
+    with pytest.raises(SystemExit):
+        command(*words)
+    assert "format from before torch 1.6" in capsys.readouterr().err
 
 
 def test_attention_is_three_matrices_and_a_tied_weight_one(show):

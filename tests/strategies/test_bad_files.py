@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import io
+import warnings
 import zipfile
 from pathlib import Path
 
@@ -15,6 +17,7 @@ from lightning.pytorch.plugins import AsyncCheckpointIO, TorchCheckpointIO
 from support.bad_files import CAUSES, make_read_only, write_bad_checkpoints
 from support.descent import Descent
 from support.rank_processes import run_as_torchrun
+from support.torch_versions import reads_legacy_format_safely
 from support.training import trainer
 from torch.utils.serialization import config
 
@@ -22,7 +25,10 @@ import lightning_sgd
 from lightning_sgd._run.checkpoint_checks import check_checkpoint
 from lightning_sgd._run.checks import about_folder
 from lightning_sgd.catalogue import plugins
+from lightning_sgd.cli.weights import read_checkpoint
 from lightning_sgd.strategies._checkpoints.files import load_verified
+from lightning_sgd.strategies._checkpoints.folders import PartReader, write_part
+from lightning_sgd.strategies._comm.objects import from_file
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
@@ -132,7 +138,34 @@ def test_an_identical_tensor_does_not_hide_a_damaged_one():
 def test_the_legacy_format_still_loads():
     torch.save(TWINS, "a.ckpt", _use_new_zipfile_serialization=False)
     check_checkpoint("a.ckpt")
-    assert load_verified(TorchCheckpointIO(), "a.ckpt", True)["a"].equal(TWINS["a"])
+    loaded = load_verified(TorchCheckpointIO(), "a.ckpt", reads_legacy_format_safely())
+    assert loaded["a"].equal(TWINS["a"])
+
+
+READERS = {
+    "bytes of a rank": lambda: from_file(io.BytesIO(Path("a.ckpt").read_bytes()), 10_000),
+    "file of a rank": lambda: from_file(Path("a.ckpt"), 10_000, mmap=True),
+    "folder": lambda: PartReader(Path(), Path("part")).tree(),
+    "inspect": lambda: read_checkpoint(Path("a.ckpt")),
+}
+
+
+@pytest.mark.parametrize("reader", READERS)
+def test_a_warning_that_is_an_error_is_no_damage(monkeypatch, reader):
+    def load(*args, plain=torch.load, **kwargs):
+        loaded = plain(*args, **kwargs)
+        warnings.warn("of a later torch", FutureWarning, stacklevel=1)
+        return loaded
+
+    state = {"counts": torch.eye(3).to_sparse()}
+    torch.save(state, "a.ckpt")
+    write_part(Path("part"), state)
+    monkeypatch.setattr(torch, "load", load)
+    with warnings.catch_warnings(record=True) as shown:
+        warnings.simplefilter("error")
+        found = READERS[reader]()["counts"]
+    assert torch.equal(found.to_dense(), torch.eye(3))
+    assert "of a later torch" in [str(each.message) for each in shown]
 
 
 def test_saving_removes_the_partial_file_of_a_killed_run(tmp_path):
