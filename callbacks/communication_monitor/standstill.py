@@ -9,8 +9,9 @@ from threading import Event, Thread
 from typing import TYPE_CHECKING
 
 from lightning.pytorch import Trainer
-from torch.distributed.distributed_c10d import PrefixStore, Store, _get_default_store
+from torch.distributed.distributed_c10d import PrefixStore, Store
 
+from lightning_sgd._tensors.process_groups import default_group, store_of
 from lightning_sgd.callbacks.communication_monitor.latecomers import name_ranks
 from lightning_sgd.strategies._comm.failures import NO_STORE, FailureReports
 
@@ -120,7 +121,7 @@ def watch_progress(
     watch = StandstillWatch(
         trainer.global_rank,
         hosts,
-        _get_default_store(),
+        store_of(default_group()),
         seconds,
         progress=lambda: (batches.ready, batches.completed, validated.ready),
         place=place,

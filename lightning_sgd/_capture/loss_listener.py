@@ -33,6 +33,7 @@ from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._tensors.model_calls import loss_of
 from lightning_sgd._tensors.shards import is_sharded
+from lightning_sgd.functional.layers import is_scripted
 
 _HAVE_FAST_PATH = nn.TransformerEncoder, nn.TransformerEncoderLayer, nn.MultiheadAttention
 """In evaluation mode, they use kernels that round differently, unless there is a function mode."""
@@ -136,7 +137,7 @@ def _unpatched(own_forward: Any, get_state: Callable[[], dict[str, Any]]) -> dic
 
 
 def _is_compiled(module: nn.Module) -> bool:
-    return isinstance(module, torch.jit.ScriptModule) or type(module).__name__ == "OptimizedModule"
+    return is_scripted(module) or type(module).__name__ == "OptimizedModule"
 
 
 class LossListener:

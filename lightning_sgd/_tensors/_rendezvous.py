@@ -23,6 +23,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_sgd._inputs._errors import foreign_code
+from lightning_sgd._tensors.process_groups import default_group, store_of
 
 LEASE_LENGTH = 100
 """Recorded steps."""
@@ -167,5 +168,4 @@ def reduce_step(parts: Sequence[tuple[Tensor, dist.ProcessGroup | None]], every:
 
 
 def _store() -> Any:
-    # Not `get_group_store`, which a process group that is implemented in Python lacks.
-    return dist.distributed_c10d._get_default_store()
+    return store_of(default_group())

@@ -5,6 +5,7 @@ A peft layer is a container: its base layer and its LoRA factors are layers of t
 
 from __future__ import annotations
 
+import torch
 from torch import nn
 from torch.nn.modules.conv import _ConvNd
 
@@ -28,3 +29,14 @@ def is_linear_or_convolution(module: nn.Module) -> bool:
 def plain_name(name: str) -> str:
     """Return the name without the prefix of ``torch.compile``, so that patterns and logs do not depend on it."""
     return name.replace("_orig_mod.", "")
+
+
+def is_scripted(module: nn.Module) -> bool:
+    """Return whether a module is TorchScript, also once torch has removed that.
+
+    Example:
+        >>> is_scripted(nn.Tanh())
+        False
+    """
+    jit = getattr(torch, "jit", None)
+    return isinstance(module, getattr(jit, "ScriptModule", ()))

@@ -14,9 +14,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.constants import default_pg_timeout
-from torch.distributed.distributed_c10d import _get_default_group, _get_process_group_store
 
 from lightning_sgd._tensors.distributed import MAX_BYTES, gather, gather_bytes
+from lightning_sgd._tensors.process_groups import default_group, store_of
 from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers
 from lightning_sgd.functional.distributed.traffic import (
@@ -108,10 +108,10 @@ class Collectives:
         in_background: bool = False,
         device: torch.device | None = None,
     ) -> None:
-        self.world: dist.ProcessGroup = group or _get_default_group()
+        self.world: dist.ProcessGroup = group or default_group()
         self.ranks = dist.get_process_group_ranks(self.world)
         self.rank, self.num_ranks = dist.get_rank(self.world), len(self.ranks)
-        self.store = _get_process_group_store(self.world)
+        self.store = store_of(self.world)
         self.traffic, self.timeout = Traffic(), timeout or default_pg_timeout
         self._in_flight: list[InFlight] = []
         self.inside: Collectives | None = None

@@ -6,10 +6,10 @@ from enum import IntEnum, auto
 from itertools import count
 from typing import Any
 
+import torch
 from lightning.pytorch import Trainer
 from lightning.pytorch.utilities import rank_zero_info
 from torch import Tensor
-from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
 from lightning_sgd._lightning.patches import Patches
@@ -80,7 +80,7 @@ class Step:
         """Call a function in a phase until it returns ``True``. It replaces an earlier one of the same name."""
         self._joined[phase][function.__qualname__, only] = function
 
-    @_disable_dynamo
+    @torch.compiler.disable  # type: ignore[untyped-decorator]  # torch has no annotations here
     def call(self, phase: Phase, *replica: OptimizerParameters) -> None:
         """Call those who take part in a phase, in the order in which they have joined."""
         for key, function in list(self._joined[phase].items()):
@@ -120,7 +120,7 @@ class Step:
         self.call(Phase.END, replica)
         return output
 
-    @_disable_dynamo
+    @torch.compiler.disable  # type: ignore[untyped-decorator]  # torch has no annotations here
     def gradients_ready(self, replica: OptimizerParameters, *, may_be_empty: bool = True) -> bool:
         """Let the method process the gradients, and tell whether the step counts."""
         method, loads, self._is_judged = self.method, self.method.reloads, False
@@ -145,7 +145,7 @@ class Step:
         self.before_update(replica := replica_of(optimizer, self.method.replicas))
         self.call(Phase.UPDATE, replica)
 
-    @_disable_dynamo
+    @torch.compiler.disable  # type: ignore[untyped-decorator]  # torch has no annotations here
     def before_update(self, replica: OptimizerParameters) -> None:
         """Act on the weights from which the optimizer steps, which no hook changes any more."""
         self.call(Phase.BEFORE_UPDATE, replica)
@@ -153,7 +153,7 @@ class Step:
             self._restart(self.method.reloads.before_update(replica, is_quiet=False))
         self.is_updating = self._is_judged = True
 
-    @_disable_dynamo
+    @torch.compiler.disable  # type: ignore[untyped-decorator]  # torch has no annotations here
     def after_update(self, replica: OptimizerParameters, *, counts: bool = True) -> None:
         """Count the step, and let the method communicate."""
         method, loads = self.method, self.method.reloads

@@ -18,6 +18,7 @@ from lightning_sgd._inputs.validation import warn_no_effect
 from lightning_sgd._tensors.devices import to_host
 from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.functional.distributed.flat_buffers import same_tensors, unique
+from lightning_sgd.functional.layers import is_scripted
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._comm.fingerprints import fingerprint
 from lightning_sgd.strategies._comm.roll_call import RollCall
@@ -104,7 +105,7 @@ class ReloadWatch:
         self._removers = [
             x.register_load_state_dict_pre_hook(_Hook(self._on_load, name)).remove
             for name, x in modules
-            if not isinstance(x, torch.jit.ScriptModule)  # which takes no hooks
+            if not is_scripted(x)  # which takes no hooks
         ]
 
     def _on_load(self, path: str, module: nn.Module, state: Any, prefix: str, *_: object) -> None:

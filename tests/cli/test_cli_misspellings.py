@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from jsonargparse import ArgumentParser
 from lightning.pytorch.strategies import SingleDeviceStrategy, StrategyRegistry
+from torch.optim import Optimizer
 
 from lightning_sgd.cli.messages import one_line
 from lightning_sgd.cli.settings import Setting, read_settings
@@ -366,3 +367,10 @@ def test_parsers_still_name_their_keys_in_the_way_that_the_search_needs():
     parser.add_argument("--a.b", type=int | None)
     action = next(action for action in parser._actions if action.dest == "a.b")
     assert action._typehint == int | None
+
+
+def test_parsers_still_keep_the_arguments_that_they_skip():
+    parser = ArgumentParser(exit_on_error=False)
+    parser.add_subclass_arguments(Optimizer, "optimizer", skip={"params"})
+    action = next(action for action in parser._actions if action.dest == "optimizer")
+    assert "params" in action.sub_add_kwargs["skip"]

@@ -14,6 +14,7 @@ import torch
 from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 from support.habits import Plain, fit
 from support.replica_training import EXACT, Sharded, flat, network, on_ranks
+from support.torch_versions import scripted
 from torch.nn.functional import normalize
 
 from lightning_sgd import (
@@ -336,9 +337,7 @@ class WithSpare(Plain):
     def __init__(self):
         super().__init__()
         self.spare, self.freed = network()[2], network()[0].requires_grad_(False)
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")
-            self.scripted = torch.jit.script(torch.nn.Tanh())
+        self.scripted = scripted(torch.nn.Tanh())
         with torch.inference_mode():
             self.teacher = network().requires_grad_(False)
 
