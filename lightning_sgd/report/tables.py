@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from os.path import commonprefix
+from itertools import takewhile
 from pathlib import Path, PurePath
 from typing import TYPE_CHECKING
 
@@ -147,7 +147,9 @@ def _from_first_difference(texts: Sequence[str]) -> Sequence[str]:
     """Shorten long descriptions, so that they begin with the class in which they differ."""
     if all(shortened(text) == text for text in texts):
         return texts
-    start = commonprefix(texts).rfind("), ")  # noqa: RUF071  # these are no paths
+    columns = zip(*texts, strict=False)
+    common = list(takewhile(lambda letters: len(set(letters)) == 1, columns))
+    start = texts[0].rfind("), ", 0, len(common))
     return [shortened(text if start < 0 else f"…{text[start + 1 :]}") for text in texts]
 
 

@@ -288,7 +288,7 @@ def test_the_bound_holds_for_the_real_schedule(tmp_path, make):
             for index, weight in enumerate((pl_module.net[0].weight, pl_module.net[2].weight)):
                 pairs = monitor.bound.tails[index]
                 sigma = np.linalg.svd(weight.detach().numpy(), compute_uv=False)
-                relative = np.append(sigma / norms[index], 0.0)
+                relative = np.append(sigma / norms[index], np.zeros(1))
                 for k, tail in pairs:
                     assert relative[min(k, len(sigma))] <= tail + 1e-6
                     self.bounds.append(k)

@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from support.logistic_regression import logistic_regression
 from support.markers import in_full_matrix
 from support.reproductions import load
 
@@ -27,14 +28,12 @@ def published():
 
 
 def test_the_problem_is_that_of_the_analysis():
-    from sklearn.linear_model import LogisticRegression
-
     data, problem, U0 = bits.task()
     rows, optimum = data.rows, data.optimum
     assert (problem.m, problem.L, problem.m21) == pytest.approx((0.1, 0.35, 0.45))
     assert pytest.approx((0.21845, 0.50152), abs=5e-6) == (problem.G2, U0)
     labels = np.arange(len(rows)) % 2 * 2 - 1  # any signs: rows are images times labels
-    fit = LogisticRegression(C=1 / (len(rows) * 0.1), fit_intercept=False, tol=1e-10)
+    fit = logistic_regression(len(rows) * 0.1)
     fit.fit(rows.numpy() * labels[:, None], labels)
     np.testing.assert_allclose(optimum, fit.coef_[0], atol=1e-5)
 

@@ -9,6 +9,7 @@ from statistics import mean
 import numpy as np
 import pytest
 import torch
+from support.logistic_regression import logistic_regression
 from support.reproductions import load
 
 ROOT = Path(__file__).parents[2]
@@ -27,12 +28,10 @@ def published():
 
 
 def test_the_minimum_is_that_of_scikit_learn():
-    from sklearn.linear_model import LogisticRegression
-
     data = delays.problem()
     rows, n = data.rows.numpy(), len(data.rows)
     labels = np.arange(n) % 2 * 2 - 1  # any signs: rows are features times labels
-    fit = LogisticRegression(C=1 / (n * delays.PENALTY), fit_intercept=False, tol=1e-10)
+    fit = logistic_regression(n * delays.PENALTY)
     fit.fit(rows * labels[:, None], labels)
     weights = fit.coef_[0]
     loss = np.logaddexp(0, -rows @ weights).mean() + delays.PENALTY / 2 * weights @ weights

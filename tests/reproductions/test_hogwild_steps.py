@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from support.logistic_regression import logistic_regression
 from support.reproductions import load
 
 ROOT = Path(__file__).parents[2]
@@ -22,12 +23,10 @@ def published():
 
 
 def test_the_optimum_is_that_of_scikit_learn():
-    from sklearn.linear_model import LogisticRegression
-
     rows, optimum, noise = steps.problem().rows, steps.problem().optimum, steps.noise()
     signed, n = rows.numpy(), len(rows)
     labels = np.arange(n) % 2 * 2 - 1  # any signs: rows are images times labels
-    fit = LogisticRegression(C=1 / (n * steps.PENALTY), fit_intercept=False, tol=1e-10)
+    fit = logistic_regression(n * steps.PENALTY)
     fit.fit(signed * labels[:, None], labels)
     np.testing.assert_allclose(optimum, fit.coef_[0], atol=1e-5)
     p = 1 / (1 + np.exp(signed @ optimum.numpy()))

@@ -192,10 +192,12 @@ def test_a_loader_that_was_replaced_is_freed(tmp_path):
 
 
 @on_linux
-def test_what_is_no_worker_process_is_left_alone(tmp_path):
+def test_what_is_no_worker_process_is_left_alone(tmp_path, monkeypatch):
     def loop(index_queue, init_fn):
         pass
 
+    # Python 3.14 defaults to forkserver, whose workers are not shielded.
+    monkeypatch.setattr("multiprocessing.get_start_method", lambda: "fork")
     context = type("Threads", (OwnContext,), {"Process": threading.Thread})()
     data = DataLoader(range(4), num_workers=1, multiprocessing_context=context)
     grace = shield(SimpleNamespace(own=data, plain=DataLoader(range(4), num_workers=1)), tmp_path)

@@ -108,7 +108,7 @@ class PackedCells(Cells):
 
     def __init__(self, text: str, lengths: Codes) -> None:
         self.text = text
-        self.offsets = np.append(0, lengths).cumsum().astype(np.min_scalar_type(len(text)))
+        self.offsets = np.pad(lengths, (1, 0)).cumsum(dtype=np.min_scalar_type(len(text)))
 
     @classmethod
     def of(cls, cells: Sequence[str]) -> PackedCells:

@@ -133,8 +133,10 @@ def test_one_wrong_rank_does_not_widen_the_noise():
 
 def test_common_widths_are_the_quantile_of_torch():
     measured = torch.rand(200, 200, generator=torch.Generator().manual_seed(0)).triu()
-    expected = measured.where(measured > 0, torch.nan).nanquantile(0.9, 0, interpolation="lower")
-    assert torch.equal(common_widths(measured), expected)
+    # In float32, 0.9 is a little less, and torch 2.16 then takes the ninth of 11 values instead of the tenth.
+    known = measured.double().where(measured > 0, torch.nan)
+    expected = known.nanquantile(0.9, 0, interpolation="lower")
+    assert torch.equal(common_widths(measured), expected.float())
 
 
 def test_widths_begin_with_the_first_gradient():
