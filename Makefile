@@ -17,7 +17,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr $(CORES) + 1)
 
 .DEFAULT_GOAL := help
-.PHONY: help fast-venv demo elastic finetune tables check test test-rest test-all test-cpu test-devices test-standalone test-gpu matrix fuzz fuzz-noise fuzz-strategies lint docs oldest ecosystem bench netlab netlab-advice netlab-text netlab-transformer bench-elastic examples defaults study reproduce build try-wheel installs constraints clean
+.PHONY: help fast-venv demo elastic finetune tables check test test-rest test-all test-cpu test-devices test-standalone test-gpu matrix fuzz fuzz-noise fuzz-strategies lint docs oldest newest ecosystem bench netlab netlab-advice netlab-text netlab-transformer bench-elastic examples defaults study reproduce build try-wheel installs constraints clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -170,6 +170,20 @@ oldest: .venv-oldest/.done ## Run the core tests, two ranks per strategy include
 	.venv-oldest/bin/python -m pytest -n $(CORES) -m core
 	TEST_NAMESPACE=pytorch_lightning .venv-oldest/bin/python -m pytest -n $(CORES) tests/standalone
 
+# The newest version for which torch has wheels. If it is not installed, micromamba fetches it.
+NEWEST_PYTHON ?= 3.15
+NEWEST := .venv-newest/$(NEWEST_PYTHON)
+
+$(NEWEST)/bin/pip:
+	python$(NEWEST_PYTHON) -m venv $(NEWEST) || \
+		micromamba create --quiet --yes --prefix "$(abspath $(NEWEST))" --override-channels --channel conda-forge python=$(NEWEST_PYTHON) pip
+
+newest: $(NEWEST)/bin/pip ## Run the same tests with the newest Python that torch supports and the latest release of every package, in .venv-newest
+	$(NEWEST)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile --upgrade --upgrade-strategy eager --editable '.[dev]'
+	$(NEWEST)/bin/lightning-sgd doctor
+	$(NEWEST)/bin/python -m pytest -n $(CORES) -m core
+	TEST_NAMESPACE=pytorch_lightning $(NEWEST)/bin/python -m pytest -n $(CORES) tests/standalone
+
 .venv-ecosystem/.done: pyproject.toml benchmarks/ecosystem/requirements.txt
 	$(PYTHON) -m venv .venv-ecosystem
 	.venv-ecosystem/bin/python -m pip install --quiet --disable-pip-version-check --no-compile --requirement benchmarks/ecosystem/requirements.txt --editable .
@@ -231,4 +245,4 @@ constraints: ## Regenerate constraints.txt, and check it for each Python and pla
 	UV=$(UV) bash .ci/check_constraints
 
 clean: ## Remove everything that can be made again
-	rm -rf $(VENV) .venv-oldest .venv-ecosystem build dist docs/_build *.egg-info runs lightning_logs
+	rm -rf $(VENV) .venv-oldest .venv-newest .venv-ecosystem build dist docs/_build *.egg-info runs lightning_logs

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
 import importlib.util
 import json
@@ -149,6 +150,7 @@ def pytest_collection():
         return (yield)
     finally:
         gc.freeze()
+        atexit.register(gc.unfreeze)  # or Triton reports its objects as leaks
         gc.set_threshold(20_000)
         gc.enable()
         os.register_at_fork(after_in_child=gc.freeze)

@@ -8,6 +8,7 @@ import pytest
 
 from lightning_sgd._run.preflight import NEWEST_TESTED
 from lightning_sgd.catalogue import CATALOGUE, plugins
+from lightning_sgd.cli.doctor import TESTED
 
 
 @pytest.fixture(scope="module")
@@ -107,3 +108,15 @@ def test_the_tested_lightning_is_the_pinned_one(pages, root):
     (pinned,) = re.findall(r"^lightning==(.+)", (root / "constraints.txt").read_text(), re.M)
     assert tuple(map(int, pinned.split(".")[:2])) == NEWEST_TESTED
     assert all(pinned in pages[root / x] for x in ("README.md", "docs/compatibility.md"))
+
+
+def test_the_doctor_knows_the_tested_stacks(pages, root):
+    row = r"^\| (?:Oldest|Pinned|Newest) \| ([\d.]+) \| ([\d.]+) \|"
+    pythons, torches = zip(
+        *re.findall(row, pages[root / "docs/compatibility.md"], re.M), strict=True
+    )
+    assert tuple(dict.fromkeys(pythons)) == TESTED["Python"]
+    assert torches == TESTED["torch"]
+    assert f'"torch>={torches[0]}"' in (root / "pyproject.toml").read_text()
+    assert f"\ntorch=={torches[1]}." in (root / "constraints.txt").read_text()
+    assert f"NEWEST_PYTHON ?= {pythons[2]}\n" in (root / "Makefile").read_text()

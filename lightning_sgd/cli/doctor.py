@@ -36,6 +36,8 @@ if TYPE_CHECKING:
 ADVISORY = "GHSA-w37p-236h-pfx3"
 MALICIOUS = (Version("2.6.2"), Version("2.6.3"))
 SAFE_CHECKPOINTS, SAFE_RESUME, SAFE_TORCH = Version("2.6.6"), Version("2.6"), Version("2.10")
+TESTED = {"Python": ("3.11", "3.15"), "torch": ("2.9", "2.13", "2.16")}
+"""The minor versions of the stacks in ``docs/compatibility.md``, oldest first."""
 STYLES: dict[Level, str] = {"ok": "green", "warning": "yellow", "problem": "bold red"}
 SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - looked at, not written to
 ENOUGH_SHARED_MEMORY = 2**30
@@ -79,11 +81,26 @@ def examine_machine() -> Iterator[Finding]:
     versions = [f"python {platform.python_version()}", *(f"{n} {version(n)}" for n in names)]
     yield Finding("ok", "versions", ", ".join(versions))
     yield from about_version("lightning", version("lightning"))
+    yield about_tested("Python", platform.python_version())
+    yield about_tested("torch", version("torch"))
     yield about_lightning(version("lightning"))
     yield from about_torch(version("torch"))
     yield _about_gpus()
     free = shutil.disk_usage(SHARED_MEMORY).free if SHARED_MEMORY.exists() else None
     yield about_shared_memory(free)
+
+
+def about_tested(name: str, installed: str) -> Finding:
+    """Say whether a minor version of Python or torch is tested, and warn if it is newer than all tested ones."""
+    minor = ".".join(installed.split(".")[:2])
+    *earlier, newest = TESTED[name]
+    subject = f"{name} version"
+    if minor in TESTED[name]:
+        return Finding("ok", subject, f"{minor} is tested")
+    text = f"{minor} is untested: lightning-sgd is tested with {', '.join(earlier)} and {newest}"
+    if Version(minor) < Version(newest):
+        return Finding("ok", subject, text)
+    return Finding("warning", subject, f"{text}; upgrade lightning-sgd, or use {name} {newest}")
 
 
 def about_lightning(installed: str) -> Finding:

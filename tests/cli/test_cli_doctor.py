@@ -69,7 +69,15 @@ def config(tmp_path):
 def test_every_line_says_what_was_examined_and_the_versions_are_those_installed(doctor):
     found, code = doctor()
     old_torch = ["torch"] * (torch.__version__ < "2.10")
-    machine = ["versions", "advisories", *old_torch, "GPU", "shared memory"]
+    machine = [
+        "versions",
+        "Python version",
+        "torch version",
+        "advisories",
+        *old_torch,
+        "GPU",
+        "shared memory",
+    ]
     assert list(found) == [*machine, "LightningCLI"]
     assert found["LightningCLI"][0] == "ok"
     assert re.search(
@@ -159,6 +167,29 @@ def test_an_untested_lightning_is_a_warning(doctor, monkeypatch):
     found, code = doctor()
     assert (found["versions"][0], code) == ("warning", 0)
     assert found["versions"][1].startswith("lightning 2.14.0 is untested")
+
+
+@pytest.mark.parametrize(
+    ("python", "torch", "level", "words"),
+    [
+        ("3.11.7", "2.13.0+cpu", "ok", " is tested$"),
+        ("3.15.1+", "2.16.1", "ok", " is tested$"),
+        ("3.10.4", "2.10.0a0+git1234", "ok", r"^.\.10 is untested"),
+        ("3.99.0rc1", "2.100.0.dev20270101+cu130", "warning", "is untested.*upgrade lightning-sgd"),
+    ],
+)
+def test_python_and_torch_are_compared_with_the_tested_versions(
+    doctor, monkeypatch, python, torch, level, words
+):
+    monkeypatch.setattr("platform.python_version", lambda: python)
+    monkeypatch.setattr(
+        "lightning_sgd.cli.doctor.version", lambda name: torch if name == "torch" else "2.6.6"
+    )
+    found, code = doctor()
+    assert code == 0
+    for subject in ("Python version", "torch version"):
+        assert found[subject][0] == level
+        assert re.search(words, found[subject][1])
 
 
 def test_a_malicious_release_ends_with_exit_code_1(doctor, monkeypatch):

@@ -118,6 +118,8 @@ def count_synchronization() -> None:
 class Stream:
     """There is one queue, so whatever FSDP2 runs on its own streams is ordered already."""
 
+    stream_id = device_index = device_type = 0
+
     def __init__(self, *_, **__):
         pass
 
