@@ -59,6 +59,10 @@ for backend in (torch.cuda, torch.mtia, torch.xpu):
     if not backend._is_compiled():
         backend.traceback = SimpleNamespace(format_stack=list)
 
+# In a CUDA build, Lightning lets no forked job fork ranks once its parent has looked for GPUs, even if there are none.
+if not torch.cuda.is_available():
+    torch.cuda._is_in_bad_fork = lambda: False
+
 # The first test that needs the fork server starts it for all. Without these, each of its children imports them.
 if "forkserver" in multiprocessing.get_all_start_methods():
     multiprocessing.set_forkserver_preload(["lightning_sgd", "torch._dynamo"])

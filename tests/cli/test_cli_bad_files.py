@@ -101,7 +101,9 @@ def test_tensors_are_read_once(command, monkeypatch):
 
 @pytest.mark.drill
 @pytest.mark.ranks
-def test_forked_ranks_give_one_message(complaint):
+def test_forked_ranks_give_one_message(complaint, caplog):
+    # torch logs that it terminates the slower rank, and 2.16 does so on the stream that pytest captures.
+    caplog.set_level("ERROR", "torch.multiprocessing.spawn")
     Path("checkpoints").mkdir()
     Path("checkpoints/last.ckpt").touch()
     ranks = ("--trainer.devices=2", "--trainer.strategy=ddp_fork")

@@ -61,7 +61,10 @@ def by_hand(kind, num_ranks, method):
     def mean_displacement(x):
         if kind in few_bits.LEVELS:
             return torch.from_numpy(exchange((x - z).numpy()))
-        return send(sum(send(each - z, rank) for rank, each in enumerate(x)) / num_ranks, -1)
+        # Term by term: a mean of bfloat16 numbers is often a tie, which torch 2.16 decides by the last bit of float64.
+        for rank, each in enumerate(x):
+            errors[-1].add_(send(each - z, rank), alpha=1 / num_ranks)
+        return send(0, -1)
 
     trace, pending = [], None
     for step in range(14):
