@@ -26,7 +26,7 @@ DATA, UNKNOWN, LEARNED = range(3)
 """Whether an input depends on trainable weights. Without gradient mode, as in a reentrant checkpoint, it is unknown."""
 DTYPES = torch.float16, torch.bfloat16, torch.float32, torch.float64
 GUARDS_TRACED_CALLS = torch.__version__ >= "2.14"
-"""Whether the compiler may guard the absence of pre-hooks where it traces ``Module.__call__``: 2.16 does, 2.13 not."""
+"""Whether the compiler guards the absence of pre-hooks where it traces ``Module.__call__``."""
 
 
 class Layer(NamedTuple):

@@ -49,6 +49,13 @@ def with_feedback(errors, kind, sizes, vector, sender):
     return sent
 
 
+def send_mean(errors, send, vectors):
+    # Term by term: a mean of bfloat16 numbers is often a tie, which torch 2.16 decides by the last bit of float64.
+    for rank, vector in enumerate(vectors):
+        errors[-1].add_(send(vector, rank), alpha=1 / len(vectors))
+    return send(0, -1)
+
+
 def by_hand(kind, num_ranks, method):
     """Return the weights of each rank after each step of two epochs with period 2."""
     modules = [Whole() for _ in range(num_ranks)]
@@ -61,10 +68,7 @@ def by_hand(kind, num_ranks, method):
     def mean_displacement(x):
         if kind in few_bits.LEVELS:
             return torch.from_numpy(exchange((x - z).numpy()))
-        # Term by term: a mean of bfloat16 numbers is often a tie, which torch 2.16 decides by the last bit of float64.
-        for rank, each in enumerate(x):
-            errors[-1].add_(send(each - z, rank), alpha=1 / num_ranks)
-        return send(0, -1)
+        return send_mean(errors, send, x - z)
 
     trace, pending = [], None
     for step in range(14):
