@@ -178,7 +178,7 @@ $(NEWEST)/bin/pip:
 	python$(NEWEST_PYTHON) -m venv $(NEWEST) || \
 		micromamba create --quiet --yes --prefix "$(abspath $(NEWEST))" --override-channels --channel conda-forge python=$(NEWEST_PYTHON) pip
 
-newest: $(NEWEST)/bin/pip ## Run the same tests with the newest Python that torch supports and the latest release of every package, in .venv-newest
+newest: $(NEWEST)/bin/pip ## Run the core tests with the newest Python that torch supports and the latest release of every package, in .venv-newest
 	$(NEWEST)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile --upgrade --upgrade-strategy eager --editable '.[dev]'
 	$(NEWEST)/bin/lightning-sgd doctor
 	$(NEWEST)/bin/python -m pytest -n $(CORES) -m core

@@ -153,16 +153,20 @@ def test_every_implementation_makes_the_same_steps(make, implementation, plugin,
         group.append(torch.nn.Parameter(torch.linspace(-1, 1, 6, dtype=torch.bfloat16)))
     slow = make(reference, foreach=False, fused=False, weight_decay=0.1)
     fast = make(params, weight_decay=0.1)
+    drift = torch.zeros(6)
     for t in range(6):
         for optimizer in (slow, fast):
             optimizer.param_groups[0]["lr"] = 0.05 / (1 + t)
         skip = 0 if t < 2 else None
         run(slow, reference, steps=1, first=t, skip=skip)
         run(fast, params, steps=1, first=t, skip=skip)
-        # Fused kernels round less often, and curvature from noisy gradients amplifies a last bit of bfloat16 to half
-        # of a weight. So each step is compared, to the last bit near 1, and the next starts from equal weights.
-        torch.testing.assert_close(reference[-1], params[-1], rtol=0, atol=2**-7)
+        # Fused kernels round differently, and an ill-conditioned inverse Hessian amplifies one ULP of bfloat16 to an
+        # error of 40%. So each step starts from equal weights, and both its error and the sum of all are bounded.
+        error = params[-1].detach().float() - reference[-1].detach().float()
+        assert error.abs().max() <= torch.finfo(torch.bfloat16).eps
+        drift += error
         params[-1].data.copy_(reference[-1].data)
+    assert drift.abs().max() <= 2e-2
     exact = {torch.float64: 1e-13, torch.float32: 3e-6}[dtype]
     torch.testing.assert_close(reference[:-1], params[:-1], rtol=exact, atol=exact)
 

@@ -241,4 +241,6 @@ def register() -> None:
             group.bind(device_id)
         return group
 
-    dist.batch_isend_irecv, dist.init_process_group, dist.new_group = batch, init, new_group
+    dist.batch_isend_irecv = batch
+    dist.init_process_group = init
+    dist.new_group = new_group
