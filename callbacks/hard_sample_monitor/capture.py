@@ -29,6 +29,7 @@ NO_INDICES = (
     "its indices were not seen; a loader that was started before `fit`, as by a look at a batch of its persistent "
     "workers, is not supported"
 )
+_REPLACED = "it has taken the place of the batch that the loader has drawn"
 _NO_INTEGERS = "the loader does not draw batches of integer indices, which is not supported"
 _OWN_MEANS = (
     "HardSampleMonitor scores each sample by the mean of its own elements, because the loss is scaled by an untraced "
@@ -114,7 +115,8 @@ class LossCapture:
         self._current = self._found = None
         if traced is None or traced.indices is None:
             has_keys = any(each.indices is None for each in self._loaded)
-            self.problem = _NO_INTEGERS if has_keys else NO_INDICES
+            unseen = _REPLACED if self._loaded else NO_INDICES
+            self.problem = _NO_INTEGERS if has_keys else unseen
         elif traced.rows.problem:
             self.problem = f"`collate_fn` makes {traced.rows.problem}, which is not supported"
         elif len(traced.rows):

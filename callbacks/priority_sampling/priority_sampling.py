@@ -49,7 +49,7 @@ from lightning_sgd.functional.sampling.priority_sampling import (
 )
 from lightning_sgd.sampling import PrioritySampler
 from lightning_sgd.sampling.priority_loader import PriorityDataLoader, with_priorities
-from lightning_sgd.sampling.priority_sampler import check_sampler_settings
+from lightning_sgd.sampling.priority_sampler import check_sampler_settings, draw_ahead
 from lightning_sgd.sampling.priority_table import Order, Unseen
 from lightning_sgd.sampling.selection import Selection
 
@@ -250,6 +250,8 @@ class PrioritySampling(TrainerCallback):
         def step(original: Any, *args: Any, **kwargs: Any) -> Any:
             if self._is_suspended(trainer):
                 return original(*args, **kwargs)
+            if _has_failed_loader(trainer):
+                return self._running.unscored_step(original, *args, **kwargs)
             return self._running.training_step(original, *args, **kwargs)
 
         def begin_transfer(_: Any, batch: Any) -> None:
@@ -304,6 +306,10 @@ class PrioritySampling(TrainerCallback):
         progress = run_progress(trainer) if changes else 0.0
         end = self.beta if self.beta_end is None else self.beta_end
         beta = annealed(self.beta, end, progress)
+        if _has_failed_loader(trainer):  # all ranks must still make the same draws
+            loader: Any = trainer.train_dataloader
+            num_prefetched = loader.num_workers * (loader.prefetch_factor or 0)
+            draw_ahead(self._running.sampler, 1 + num_prefetched)
         rows = self._arrived.popleft() if self._arrived else None
         self._running.begin_batch(beta, self.weight_norm, progress, rows)
 
@@ -533,3 +539,8 @@ class PrioritySampling(TrainerCallback):
         if not self.save_figure or not self._running.history.steps:
             return ""
         return publish_if_possible(trainer, self.plot, STEM, "priority/spread")
+
+
+def _has_failed_loader(trainer: Trainer) -> bool:
+    """Return whether a strategy repeats an earlier batch, in order to save after a signal."""
+    return getattr(trainer.train_dataloader, "has_failed", False)

@@ -27,6 +27,7 @@ from lightning_sgd._run._message import action, detail, returns_str
 from lightning_sgd._tensors.batches import clone_batch
 from lightning_sgd._tensors.devices import to_host
 from lightning_sgd._tensors.distributed import gather_numbers
+from lightning_sgd._tensors.samples import num_samples
 from lightning_sgd.callbacks._monitoring.origins import describe_classes, describe_indices
 from lightning_sgd.callbacks.priority_sampling.borrowed import side_effect_free_eval
 from lightning_sgd.callbacks.priority_sampling.candidates import check_selectable, take_candidates
@@ -153,8 +154,16 @@ class PriorityRun:
         self._scores, self._gradients = self._scores_or_raise(found, num_rows), found.gradients
         return output
 
+    def unscored_step(self, original: Callable[..., Any], batch: Any, *others: Any) -> Any:
+        """Run the training step on a batch that is not the one that was drawn."""
+        self.leave_out()
+        size = self.sampler.batch_size
+        if self.selection is not None and (num_rows := num_samples(batch) or 0) > size:
+            batch = take_candidates(batch, torch.arange(size), num_rows, self.is_ragged)
+        return original(batch, *others)
+
     def leave_out(self) -> None:
-        """Note that the batch has no rows, and so no training step."""
+        """Note that none of the drawn samples is trained on."""
         num_drawn = self._rows.num_items
         self._scores = torch.full((num_drawn,), UNKNOWN, device=self.module.device)
         self._rows = BatchRows(num_drawn)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import threading
+import traceback
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -146,7 +147,12 @@ def _run_until_signal(
 ) -> Any:
     try:
         return run(*args, **kwargs)
-    except (*copies(SIGTERMException), KeyboardInterrupt) as error:
+    except (*copies(SIGTERMException), KeyboardInterrupt, Exception) as error:
+        if isinstance(error, Exception):
+            # A single rank needs nobody to save, even if the signal has made its data loader fail.
+            if trainer.world_size > 1 or not trainer.received_sigterm:
+                raise
+            traceback.print_exc()
         matching(trainer, _interrupt)(trainer, error)
         require(trainer, "_teardown")()
         # After an exit code of 0, Lightning would wait for a result forever.

@@ -70,9 +70,17 @@ def discard_train_dataloader(trainer: Trainer) -> None:
 
 
 def around_iterator_creation(
-    trainer: Trainer, patches: Patches, context: Callable[[], AbstractContextManager[object]]
+    trainer: Trainer,
+    patches: Patches,
+    context: Callable[[], AbstractContextManager[object]],
+    *,
+    with_first_batch: bool = True,
 ) -> None:
-    """Enter a context wherever the fit loop may make an iterator of its data loader; no hook runs in it."""
+    """Enter a context wherever the fit loop may make an iterator of its data loader; no hook runs in it.
+
+    Args:
+        with_first_batch: Also while that is fetched, for a loader whose ``__iter__`` is a generator.
+    """
     loop, entered = trainer.fit_loop, ExitStack()
 
     def set_up(original: Callable[[], None]) -> None:
@@ -98,10 +106,11 @@ def around_iterator_creation(
 
         def fetch_first() -> Any:
             fetcher.iterator = batches
-            with context():  # for a loader whose `__iter__` is a generator
+            with context():
                 return next(batches)
 
-        fetcher.iterator = iter(fetch_first, None)
+        if with_first_batch:
+            fetcher.iterator = iter(fetch_first, None)
 
     patches.wrap(loop, "setup_data", set_up)
     patches.wrap(loop, "_load_combined_loader_states", load_states)

@@ -25,6 +25,7 @@ from lightning_sgd._lightning.loops import (
     reloads_loaders,
     unloaded_state,
 )
+from lightning_sgd._lightning.position import num_batches_read
 
 T_co = TypeVar("T_co", covariant=True)
 
@@ -158,6 +159,10 @@ class ResumableDataLoader(DataLoader[T_co]):
 
     def _num_done(self, restored: dict[str, int] | None) -> int:
         if restored is None or restored["epoch"] != self._here(0)["epoch"]:
+            return 0
+        # A sequential sampler has no epoch, and the last one may have ended before the loader did.
+        trainer = calling_trainer()
+        if trainer is not None and trainer.fit_loop.restarting and not num_batches_read(trainer):
             return 0
         if restored["num_batches_in_epoch"] != len(self):
             warn_at_user_line(

@@ -63,6 +63,8 @@ class PriorityDataLoader(DataLoader[Any]):
         self._batches = PriorityBatchSampler(sampler)
         self.arrived: deque[BatchRows] = deque()
         """The rows of each batch that was handed out and not looked up yet, in the order of the draws."""
+        self.has_failed = False
+        """Whether this epoch's iterator has raised."""
         self._running_epoch: int | None = None
         self._warned = False
         self._kept_order: set[bool] = set()  # of the batches that could be traced
@@ -84,11 +86,15 @@ class PriorityDataLoader(DataLoader[Any]):
             yield from self.without_priorities()
             return
         self._running_epoch = epoch
+        self.has_failed = False
         self.arrived.clear()
         try:
             for followed in super().__iter__():
                 self._note(followed.rows)
                 yield followed.batch
+        except Exception:
+            self.has_failed = True
+            raise
         finally:
             self._running_epoch = None if self._running_epoch == epoch else self._running_epoch
 

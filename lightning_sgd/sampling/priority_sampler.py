@@ -296,6 +296,14 @@ class PriorityBatchSampler:
         return self.sampler.num_batches
 
 
+def draw_ahead(sampler: PrioritySampler, num_pending: int) -> None:
+    """Draw until so many batches are pending, as a loader does that prefetches all but one of them."""
+    if sampler._drawn_epoch != sampler.epoch:
+        sampler._begin_epoch()
+    while len(sampler.pending) < num_pending and sampler._num_drawn < sampler.num_batches:
+        sampler._draw_group()
+
+
 def check_sampler_settings(
     warmup_epochs: float, draw_every_n_batches: int = 1, **table_settings: Any
 ) -> None:

@@ -50,6 +50,7 @@ from lightning_sgd.strategies._guards.gradient_hooks import (
 )
 from lightning_sgd.strategies._guards.reload_watch import ReloadWatch
 from lightning_sgd.strategies._stopping import preemption
+from lightning_sgd.strategies._stopping.failed_loaders import FailedLoaders
 from lightning_sgd.strategies._stopping.grace_period import GracePeriod
 from lightning_sgd.strategies._stopping.preemption import INTERVAL, SharedStop
 from lightning_sgd.strategies._weights import agreement, replica_layout
@@ -106,6 +107,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
         self.sigterm_every_n_batches = sigterm_every_n_batches
         self._layout, self._checkpoints = ReplicaLayout(timeout), RankCheckpoints(self)
         self._evaluation, self._grace_period = Evaluation(self, self._layout), GracePeriod()
+        self._loaders = FailedLoaders()
 
     @cached_property
     def _phases(self) -> Step:
@@ -174,7 +176,8 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
         if (every := self.sigterm_every_n_batches) is None and period > 2 * INTERVAL:
             every = INTERVAL
         interval = None if every and not period else every
-        return SharedStop(self._trainer, exchange, interval, self._evaluation.before_validation)
+        rewind = self._evaluation.before_validation
+        return SharedStop(self._trainer, exchange, interval, rewind, self._loaders)
 
     @contextmanager
     def tensor_init_context(self, empty_init: bool | None = None) -> Iterator[None]:
@@ -243,6 +246,8 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
         self._checkpoints.restored = None
         self._evaluation.attach(trainer)
         self._grace_period.time_saves(trainer, has_folders=self._is_gathered)
+        if self.exchange is not None and self.sigterm_every_n_batches != 0:
+            self._loaders.attach(trainer)
 
     def _refuse_unsupported(self) -> None:
         if self.world_size == self.num_replicas == 1:
@@ -478,6 +483,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
         self._phases.detach()
         self._evaluation.detach()
         self._grace_period.remove()
+        self._loaders.detach()
         if isinstance(self.launcher, ProgressLauncher):
             self.launcher.failure = None
         if self.common_model is not None:

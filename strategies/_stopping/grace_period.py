@@ -33,28 +33,22 @@ class GracePeriod:
     _contexts: tuple[tuple[ref[Any], Any], ...] = ()  # a reloaded loader must be freed
 
     def __init__(self) -> None:
-        self._patches, self._has_warned_of_workers = Patches(), False
+        self._patches = Patches()
 
     def shield_workers(self, trainer: Trainer, iterable: object) -> None:
         """Let the workers of a loader, or of those that it wraps, outlive the signals to which the ranks react."""
-        requeue, is_shielded = requeue_signal(trainer), True
+        requeue = requeue_signal(trainer)
         loader_workers.shielded_signals = {signal.SIGTERM, signal.SIGINT, requeue or signal.SIGTERM}
         for loader in loader_workers.loaders_with_workers(iterable):
             context = loader.multiprocessing_context
             if (context or multiprocessing).get_start_method() not in loader_workers.START_METHODS:
-                is_shielded = False
-            elif context is not None:
+                continue
+            if context is not None:
                 self._contexts = (ref(loader), context), *self._contexts
                 loader.multiprocessing_context = loader_workers.shielded_context(context)
             # A context would make torch reject a copy of the loader's settings without workers.
             elif torch.multiprocessing.Process is multiprocessing.Process:
                 self._patches.replace(torch.multiprocessing, "Process", loader_workers.Process)
-        if not (is_shielded or self._has_warned_of_workers) and (requeue or _saves(trainer)):
-            self._has_warned_of_workers = True
-            rank_zero_warn(
-                "A signal to the whole job would kill the workers of a DataLoader before a checkpoint is saved. On "
-                "Linux, set its `multiprocessing_context` to 'fork' or 'spawn'; elsewhere, use `num_workers=0`."
-            )
 
     def time_saves(self, trainer: Trainer, *, has_folders: bool) -> None:
         """Warn once if a checkpoint takes longer than the usual grace period.

@@ -4,14 +4,22 @@ from __future__ import annotations
 
 import signal
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
 from enum import IntEnum
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from lightning.pytorch import LightningModule
 from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
 
+from lightning_sgd._lightning.fetching import (
+    after_fetches,
+    fetches_for_validation,
+    fetches_next,
+    has_stream_ended,
+)
 from lightning_sgd._lightning.launchers import ProgressLauncher, outlive_children
 from lightning_sgd._lightning.loops import before_validation_batches
 from lightning_sgd._lightning.modules import attached_trainer
@@ -24,9 +32,10 @@ from lightning_sgd._lightning.signals import (
     user_signal_handlers,
 )
 from lightning_sgd._run.log import announce
-from lightning_sgd.strategies._comm.collectives import Collectives
+from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.failures import ExchangeError, is_failed_exchange
 from lightning_sgd.strategies._comm.groups import retire_groups
+from lightning_sgd.strategies._stopping.failed_loaders import FailedLoaders
 from lightning_sgd.strategies._stopping.stop_agreement import END, STEP, Pace, StopAgreement
 
 if TYPE_CHECKING:
@@ -36,16 +45,22 @@ if TYPE_CHECKING:
 INTERVAL = 8
 """Steps between two reports of progress by default; a straggler lags by less than two intervals."""
 
+DELIVERY_SECONDS = 0.2
+"""A scheduler signals one process after the other, so the error of a loader may reach its rank first."""
+
+MAX_NAMED_RANKS = 3
+
 
 _Rewind = Callable[[], AbstractContextManager[None]]
 
 
 class Note(IntEnum):
-    """The signals that a rank takes note of, as places in what the ranks exchange."""
+    """The signals and failures that a rank takes note of, as places in what the ranks exchange."""
 
     TERMINATE = 0
     INTERRUPT = 1
     REQUEUE = 2
+    FAILED_LOADER = 3
 
 
 class SharedStop:
@@ -62,23 +77,34 @@ class SharedStop:
         trainer: Its signal handlers and its hooks are replaced until :meth:`remove`.
         interval: Optimizer steps between two reports of progress; ``None`` for no reports, and 0 for no agreement.
         rewind: Returns to the start of the running validation.
+        loaders: Supply this rank with batches if the signal has made its data loader fail.
     """
 
     def __init__(
-        self, trainer: Trainer, exchange: Collectives, interval: int | None, rewind: _Rewind
+        self,
+        trainer: Trainer,
+        exchange: Collectives,
+        interval: int | None,
+        rewind: _Rewind,
+        loaders: FailedLoaders,
     ) -> None:
         self.trainer, self.exchange = trainer, exchange
         self.is_agreed = self._was_requeued = False
         self._notes, self._rewind = [False] * len(Note), rewind
         self._num_unstepped = 0  # batches since the last step
+        self._loaders = loaders
+        self._is_fetching = False
         self._patches, self._pace = Patches(), Pace(exchange, interval)
         self._patches.replace(trainer.fit_loop.epoch_loop, SIGTERM_HOOK, self.check)
         self._agreement = None if interval == 0 else StopAgreement(exchange, self._is_wanted)
         if self._agreement is not None:
             before_validation_batches(trainer, self._patches, self._check_in_validation)
+            after_fetches(trainer, self._patches, self._end_fetch)
+            loaders.stop = self
+        self._replaced: dict[int, Any] = {}
         # Python lets the main thread alone set handlers.
-        is_main = threading.current_thread() is threading.main_thread()
-        self._replaced: dict[int, Any] = dict(self._replace_handlers()) if is_main else {}
+        if threading.current_thread() is threading.main_thread():
+            self._replaced.update(self._replace_handlers())
 
     def _replace_handlers(self) -> Iterator[tuple[int, Any]]:
         yield signal.SIGTERM, signal.signal(signal.SIGTERM, self._on_terminate)
@@ -96,7 +122,8 @@ class SharedStop:
         return self._notes[Note.TERMINATE] or self._notes[Note.INTERRUPT]
 
     def _is_wanted(self) -> bool:
-        return self.is_signalled or (self._notes[Note.REQUEUE] and not self._was_requeued)
+        awaits_requeue = self._notes[Note.REQUEUE] and not self._was_requeued
+        return self.is_signalled or awaits_requeue or self._notes[Note.FAILED_LOADER]
 
     # The end of a run.
 
@@ -105,6 +132,7 @@ class SharedStop:
         if self._agreement is not None:
             self._agreement.close()
             self._agreement = None  # and with it its connection
+            self._loaders.stop = None
         self._patches.remove()
         while self._replaced:
             signal.signal(*self._replaced.popitem())
@@ -117,8 +145,11 @@ class SharedStop:
         if self._agreement is not None:
             self._agreement.advance(2 * END)
             self._agreement.is_due(self.trainer.global_step)
-            if self._meet()[Note.TERMINATE] or self._notes[Note.TERMINATE]:
+            notes = self._meet()
+            if notes[Note.TERMINATE] or self._notes[Note.TERMINATE]:
                 mark_sigterm_received(self.trainer)
+            if notes[Note.FAILED_LOADER]:
+                rank_zero_warn(self._describe_loaders(resumes=False))
         self.remove()
 
     def leave(self) -> None:
@@ -157,12 +188,30 @@ class SharedStop:
             self._react(nullcontext)
         self._pace.report(step)  # only now, since it lets the others run further
         self._agreement.advance(1)
-        self._num_unstepped += 1
+        self._is_fetching = True
+        if not fetches_next(trainer):
+            self._end_fetch()
+
+    def _end_fetch(self) -> None:
+        if self._is_fetching:
+            self._is_fetching = False
+            self._num_unstepped += 1
+            self._begin_batch()
 
     def _check_in_validation(self) -> None:
+        self._leave_validation_if_due()
+        self._begin_batch()
+
+    def _leave_validation_if_due(self) -> None:
         assert self._agreement is not None
         if self._agreement.is_due(self.trainer.global_step, is_validating=True):
+            self._loaders.forget_validation(self.trainer.global_step)
             self._react(self._rewind)
+
+    def _begin_batch(self) -> None:
+        assert self._agreement is not None
+        if has_stream_ended(self.trainer):
+            self._agreement.mark_end_of_stream()
         self._agreement.advance(1)
 
     def pause(self, stride: int, *, reports: bool) -> None:
@@ -187,28 +236,82 @@ class SharedStop:
                     handler(number, None)
             if notes[Note.TERMINATE]:
                 mark_sigterm_received(self.trainer)
-                self._announce_stop("A rank received SIGTERM")
+                self._announce_stop("A rank received SIGTERM", notes)
                 raise sigterm_exception(self.trainer)
             if notes[Note.INTERRUPT]:
-                self._announce_stop("Ctrl-C")
+                self._announce_stop("Ctrl-C", notes)
                 raise KeyboardInterrupt
+            if notes[Note.FAILED_LOADER]:  # the requeued job cannot train until SLURM ends it
+                self._announce_stop("The job was requeued", notes)
+                raise sigterm_exception(self.trainer)
         self._agreement.watch()
 
-    def _announce_stop(self, reason: str) -> None:
+    def _announce_stop(self, reason: str, notes: list[bool]) -> None:
         self.is_agreed, trainer = True, self.trainer
         outlive_children(trainer.strategy)
         text = f"{reason}; all {self.exchange.num_ranks} stop after step {trainer.global_step}."
         if self._num_unstepped:
             text += " The gradients that were accumulated since are not saved."
+        if notes[Note.FAILED_LOADER]:
+            text += f" {self._describe_loaders(resumes=True)}"
         announce(trainer, type(trainer.strategy).__name__, "end", text)
+
+    # Data loaders that fail after a signal.
+
+    def tolerates_loader_error(self) -> bool:
+        """Tell whether a signal has come, and if so ask all ranks to stop."""
+        if not self._knows_of_signal():
+            time.sleep(DELIVERY_SECONDS)
+        self._notes[Note.FAILED_LOADER] = self._knows_of_signal()
+        return self._notes[Note.FAILED_LOADER]
+
+    def wait_until_needed(self) -> None:
+        """Return if another rank has gone beyond this batch; otherwise stop all ranks before it."""
+        assert self._agreement is not None
+        # A batch that is read elsewhere, as inside a step, is always needed.
+        if fetches_for_validation(self.trainer):
+            self._leave_validation_if_due()
+        elif self._is_fetching and self._agreement.is_due(self.trainer.global_step):
+            self._react(nullcontext)
+
+    def is_end_of_stream(self) -> bool:
+        """Tell whether the data of another rank have ended here."""
+        assert self._agreement is not None
+        return self._agreement.is_end_of_stream()
+
+    def _knows_of_signal(self) -> bool:
+        assert self._agreement is not None
+        return any(self._notes) or self._was_requeued or self._agreement.has_heard
+
+    def _describe_loaders(self, *, resumes: bool) -> str:
+        """Say what the failed loaders of the ranks cost; a collective."""
+        own = self._loaders.describe(self.exchange.rank, resumes=resumes)
+        with self.exchange.timed(Purpose.STATE, self.trainer.global_step):
+            texts = list(filter(None, self.exchange.gather_texts(own)))
+        texts.sort(key=len, reverse=True)  # those that have lost something come first
+        if len(texts) > MAX_NAMED_RANKS:
+            texts[MAX_NAMED_RANKS:] = [f"In all, the loaders of {len(texts)} ranks failed."]
+        return " ".join(texts)
 
     # Signal handlers.
 
+    def _take_note(self, note: Note) -> None:
+        self._notes[note] = True
+        # When a worker dies, torch's handler raises wherever the rank is. The loader raises too, when it is read.
+        number = getattr(signal, "SIGCHLD", None)
+        if (
+            number
+            and number not in self._replaced
+            and callable(handler := signal.getsignal(number))
+        ):
+            self._replaced[number] = signal.signal(number, partial(_call_quietly, handler))
+
     def _on_terminate(self, number: int, frame: Any) -> None:
         launcher = self.trainer.strategy.launcher
-        if not self._notes[Note.TERMINATE] and launcher is not None:
+        is_first = not self._notes[Note.TERMINATE]
+        self._take_note(Note.TERMINATE)
+        if is_first and launcher is not None:
             launcher.kill(number)  # rank 0 started the others, which the scheduler may not know
-        self._notes[Note.TERMINATE] = True
         if self._agreement is None:
             mark_sigterm_received(self.trainer)
         # Handlers that users set before the training; Lightning's own would communicate.
@@ -218,13 +321,18 @@ class SharedStop:
     def _on_interrupt(self, number: int, frame: Any) -> None:
         if self._notes[Note.INTERRUPT]:  # somebody does not want to wait, or a rank hangs
             signal.default_int_handler(number, frame)
-        self._notes[Note.INTERRUPT] = True
+        self._take_note(Note.INTERRUPT)
         rank_zero_info(
             "Ctrl-C: all ranks will stop after the same batch; press it again to stop at once."
         )
 
     def _on_requeue(self, number: int, frame: Any) -> None:
-        self._notes[Note.REQUEUE] = True
+        self._take_note(Note.REQUEUE)
+
+
+def _call_quietly(handler: Callable[[int, Any], object], number: int, frame: Any) -> None:
+    with suppress(RuntimeError):
+        handler(number, frame)
 
 
 def has_failed(module: LightningModule | None, stop: SharedStop | None) -> bool:

@@ -15,7 +15,10 @@ from lightning_sgd.strategies._comm.groups import ABORT_SECONDS, num_collectives
 from lightning_sgd.strategies._comm.in_flight import ThreadedWork, all_reduce_on_tree
 
 PAUSE, STEP, END = 2**20, 2**30, 2**61
-"""Strides of a position: a validation or checkpoint, an optimizer step, the end of training. A batch adds one."""
+"""Strides of a position: a validation or checkpoint, an optimizer step, the end of training.
+
+A validation batch adds one. A training batch adds one before it is loaded, and one after.
+"""
 
 POLL_SECONDS, MAX_POLLS_PER_SECOND = 0.02, 2000
 """The shortest pause between a rank's requests to the store, and the most that all ranks make together."""
@@ -44,6 +47,8 @@ class StopAgreement:
         self._prefix, self._num_requests = f"lightning_sgd/stop/{run}", 0
         self._changed, self._is_closed = Condition(), False
         self._position = self._waits_at = 0  # `_waits_at` is 0 while this rank runs
+        # The last positions at which data without a length have ended: here, and on any rank.
+        self._own_end = self._latest_end = 0
         self.advance(STEP)
         # A connection of its own, so that the rank's requests do not queue behind those of the thread.
         self._store: Any = exchange.store.clone()  # type: ignore[attr-defined]  # not in torch's stubs
@@ -63,6 +68,20 @@ class StopAgreement:
             self._position += stride - self._position % stride
             if stride > 1:
                 self._offset = self._position - num_collectives([self._exchange.world])
+
+    @property
+    def has_heard(self) -> bool:
+        """Whether the request of any rank has arrived."""
+        return bool(self._needed)
+
+    def mark_end_of_stream(self) -> None:
+        """Let a rank whose loader has failed learn where its data would have ended."""
+        self._own_end = self._position
+
+    def is_end_of_stream(self) -> bool:
+        """Tell whether another rank has marked this position, or an earlier one of this step or validation."""
+        is_recent = self._latest_end // PAUSE == self._position // PAUSE
+        return is_recent and self._own_end < self._latest_end <= self._position
 
     def is_due(self, step: int, *, is_validating: bool = False) -> bool:
         """Tell whether all ranks stop here. This blocks only after a request, and at the end of training."""
@@ -116,10 +135,11 @@ class StopAgreement:
             held = self._held_at()
             # The maximum of −held is minus the earliest position, or 0 if any rank runs.
             mine = [held, 0, -held] if held else [self._position, self._reached(), 0]
+            mine.append(self._own_end)
         found = torch.tensor(mine, device="cpu")
         all_reduce_on_tree(found, torch.maximum, self._exchange.messages, tag=1)
         with self._changed:
-            *self._needed, earliest = found.tolist()
+            *self._needed, earliest, self._latest_end = found.tolist()
             self._changed.notify_all()
         return bool(self._needed[0] == -earliest)
 

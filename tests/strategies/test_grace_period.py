@@ -25,7 +25,7 @@ from lightning.pytorch.plugins import AsyncCheckpointIO, TorchCheckpointIO
 from support.failing import Failing, raises
 from support.preempted_job import signal_group
 from support.rank_processes import run_as_torchrun
-from support.strategy_training import FORK, loader, samples, sgd
+from support.strategy_training import FORK, loader, sgd
 from support.training import Regression, batches, trainer
 from support.waiting import HANG_TIMEOUT, is_running, wait_until
 from torch.distributed import HashStore
@@ -208,14 +208,6 @@ def test_what_is_no_worker_process_is_left_alone(tmp_path, monkeypatch):
     worker = torch.multiprocessing.Process(target=loop, args=(None, None))
     grace.remove()
     assert ["start" in vars(each) for each in (worker, *others)] == [True] + [False] * 4
-
-
-@on_linux
-def test_workers_that_cannot_be_shielded_are_named_if_the_run_relies_on_them(tmp_path):
-    data = DataLoader(samples(), num_workers=1, multiprocessing_context="forkserver")
-    grace_period.GracePeriod().shield_workers(trainer(tmp_path), data)
-    with pytest.warns(UserWarning, match="set its `multiprocessing_context` to 'fork' or 'spawn'"):
-        grace_period.GracePeriod().shield_workers(saving(tmp_path), data)
 
 
 # Half-updated weights.

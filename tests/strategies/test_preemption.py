@@ -305,6 +305,7 @@ def test_after_a_signal_the_straggler_catches_up(tmp_path, kind, batches, ahead)
 
 
 @pytest.mark.parametrize(("number", "error"), SIGNALS)
+@pytest.mark.matrix
 def test_ranks_that_exchange_in_every_step_stop_within_a_batch(tmp_path, number, error):
     make, others = partial(GossipPGAStrategy, period=3), [Signals({1: 4}, number)]
     stopped = run_as_torchrun(train(make, tmp_path, {}, every=None, others=others), 2, tmp_path)
