@@ -10,12 +10,12 @@ from array import array
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import partial
-from itertools import compress, islice
+from itertools import compress, islice, pairwise
 from typing import TYPE_CHECKING
 
 import numpy as np
 
-from lightning_sgd._inputs.csv_syntax import CsvFile
+from lightning_sgd._inputs.csv_syntax import CsvFile, Layout
 from lightning_sgd._inputs.notation import MARKS, DecimalMark, is_number, parse, read_number
 from lightning_sgd._system.terminal import printable
 from lightning_sgd.report.files import (
@@ -50,7 +50,17 @@ def read_csv(path: Path, folder: Path | None = None) -> tuple[dict[str, Series],
     Returns:
         The metrics, and notes on irregularities in the file.
     """
-    table = _Table(path)
+    table = _read_table(path, folder, ignores_case=True)
+    if table.counts_steps_per_epoch():
+        table = _read_table(path, folder, ignores_case=False)
+    series = table.series()
+    if not series:
+        raise ReportError(": ".join([f"'{path}' contains no metrics", *table.texts_note()]))
+    return dict(sorted(series.items())), table.notes()
+
+
+def _read_table(path: Path, folder: Path | None, *, ignores_case: bool) -> _Table:
+    table = _Table(path, ignores_case=ignores_case)
     try:
         with open_binary(path, folder) as file:
             encoding = encoding_of(sample := file.read(SAMPLE), path)
@@ -62,17 +72,17 @@ def read_csv(path: Path, folder: Path | None = None) -> tuple[dict[str, Series],
         raise not_text(path) from error
     except csv.Error as error:
         raise ReportError(f"'{path}' is not a valid CSV file: {error}") from error
-    series = table.series()
-    if not series:
-        raise ReportError(": ".join([f"'{path}' contains no metrics", *table.texts_note()]))
-    return dict(sorted(series.items())), table.notes()
+    return table
 
 
 class _Table:
     """Values by column, collected row by row."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, ignores_case: bool) -> None:
         self.path = path
+        self.ignores_case = ignores_case
+        self.is_step_guessed = False  # by a name in another letter case
+        self.main_header: list[str] = []
         self.names: dict[str, int] = {}
         self.columns: list[int] = []
         self.delimiter = ","
@@ -93,8 +103,11 @@ class _Table:
         except ValueError:  # empty or no text, which shows again when it is read
             return 0
         rows = file.head(layout.delimiter)
-        # A log may have a wider header further down.
-        header = next((x for x in rows if any(y.lower() in STEP_NAMES for y in x.names)), layout)
+        main = next(filter(_names_a_step, rows), layout)
+        self.main_header = list(filter(None, main.names))
+        header = _first_header(rows, main)
+        titles = [row for row in rows if row.header_end < header.header_end]
+        self.counts["unnamed"] = sum(any(map(_is_numeric, row.names)) for row in titles)
         self.delimiter = layout.delimiter
         self.runs = re.compile(f"[^{re.escape(self.delimiter)}]+")
         cells = [cell for row in rows for cell in row.names if is_number(cell)]
@@ -206,10 +219,8 @@ class _Table:
         """Index the columns, numbering duplicate names."""
         seen: Counter[str] = Counter()
         self.columns, self.step_column = [], None
-        for position, cell in enumerate(row):
-            name = printable(cell).strip()
-            if name.lower() in NO_METRICS and name.lower() not in row:
-                name = name.lower()
+        for position, given in enumerate(self._column_names(row)):
+            name = given
             seen[name] += 1
             if name in STEP_NAMES and self.step_column is None:
                 self.step_column = position
@@ -218,8 +229,28 @@ class _Table:
                 name = f"{name} ({seen[name]})"
             self.columns.append(self.names.setdefault(name, len(self.names)))
 
+    def _column_names(self, row: Sequence[str]) -> list[str]:
+        """Read ``Step`` as ``step`` and ``Epoch`` as ``epoch``, unless a column has an exact name for that."""
+        names = [printable(cell).strip() for cell in row]
+        for exact in (STEP_NAMES, ("epoch",)):
+            if self.ignores_case and set(exact).isdisjoint(names):
+                lowered = [name.lower() if name.lower() in exact else name for name in names]
+                self.is_step_guessed |= exact is STEP_NAMES and lowered != names
+                names = lowered
+        return names
+
+    def counts_steps_per_epoch(self) -> bool:
+        """Tell whether a guessed step column starts over when the epoch rises, so that it does not order the rows."""
+        epochs = self._all_series().get("epoch") if self.is_step_guessed else None
+        if epochs is None:
+            return False
+        is_next_epoch = epochs.values[1:] > epochs.values[:-1]
+        return bool((is_next_epoch & (np.diff(epochs.steps) < 0)).any())
+
     def _is_header(self, row: Sequence[str]) -> bool:
-        if any(_is_float(cell) or is_number(cell) for cell in row):
+        if self.main_header and list(filter(None, map(str.strip, row))) == self.main_header:
+            return True
+        if any(map(_is_numeric, row)):
             return False
         names = filter(None, (printable(cell).strip() for cell in row))
         return any(name in self.names or name.lower() in STEP_NAMES for name in names)
@@ -246,6 +277,9 @@ class _Table:
         self.places, self.values, self.lengths = array("i"), array("d"), array("q")
 
     def series(self) -> dict[str, Series]:
+        return {name: x for name, x in self._all_series().items() if name not in NO_METRICS}
+
+    def _all_series(self) -> dict[str, Series]:
         parts: dict[int, list[tuple[NDArray[np.int64], NDArray[np.float64]]]] = {}
         for block in self.blocks:
             for place, steps, values in block:
@@ -253,7 +287,7 @@ class _Table:
         return {
             name: Series(*map(np.concatenate, zip(*parts[place], strict=True)))
             for name, place in self.names.items()
-            if place in parts and name not in NO_METRICS
+            if place in parts
         }
 
     def notes(self) -> list[str]:
@@ -267,6 +301,8 @@ class _Table:
     def _notes(self) -> Iterator[str]:
         count = self.counts
         yield from filter(None, [self.doubt, *self.texts_note()])
+        if count["unnamed"]:
+            yield f"{count['unnamed']:,} rows above the first header are left out: no column names their numbers"
         if count["longer"]:
             yield f"{count['longer']:,} rows are longer than the header: extra cells are ignored"
         if count["shorter"]:
@@ -279,6 +315,34 @@ class _Table:
             yield f"{count['steps']:,} rows have no valid step: using the row index"
         if not any(name in self.names for name in STEP_NAMES):
             yield "there is no `step` column: using the row index"
+
+
+def _names_a_step(row: Layout) -> bool:
+    has_name = any(name.lower() in STEP_NAMES for name in row.names)
+    return has_name and not _is_numeric(row.names[0])
+
+
+def _first_header(rows: Sequence[Layout], main: Layout) -> Layout:
+    """Return the header of any data above the main header; a resumed run may have added columns."""
+    above = [row for row in rows if row.header_end < main.header_end]
+    for row, following in pairwise(above):
+        if _has_only_numbers(row):
+            continue
+        shares_a_name = any(name and name in main.names for name in row.names)
+        is_like_main = shares_a_name and not any(map(_is_numeric, row.names))
+        if _has_only_numbers(following) or (
+            is_like_main and any(map(_is_numeric, following.names))
+        ):
+            return row
+    return main
+
+
+def _has_only_numbers(row: Layout) -> bool:
+    return all(map(_is_numeric, filter(None, row.names)))
+
+
+def _is_numeric(cell: str) -> bool:
+    return _is_float(cell) or is_number(cell)
 
 
 def _is_float(cell: str) -> bool:
