@@ -222,6 +222,9 @@ class HardSampleMonitor(Monitor):
         if self._capture is not None and self._capture.assumed_order:
             assumption = " This assumes that `collate_fn` keeps the order of the samples."
             said += detail(assumption, " Assumes `collate_fn` keeps the order.")
+        if table.num_relabeled and not table.has_changing_classes:
+            assumption = " This assumes that the binary label of a sample is meant to vary, as for random pairs."
+            said += detail(assumption, " Assumes random labels, as for pairs.")
         return said
 
     def reset(self) -> None:
@@ -272,7 +275,7 @@ class HardSampleMonitor(Monitor):
         """Enter the losses of all ranks into the table. Called on all ranks."""
         if self._capture is None or self._unsupported is not None:
             return
-        capture, was_consistent = self._capture, not self._table.num_relabeled
+        capture, was_consistent = self._capture, not self._table.has_changing_classes
         visits, corrections = capture.visits, capture.corrections
         capture.visits, capture.corrections = {}, {}
         num = self._table.update(exchange(trainer, visits, corrections), trainer.world_size)
@@ -282,7 +285,7 @@ class HardSampleMonitor(Monitor):
                 f"HardSampleMonitor discards {num} earlier losses, because a later batch showed that a factor or the "
                 "padding of the loss depends on the batch in another way than it seemed."
             )
-        if was_consistent and self._table.num_relabeled and trainer.is_global_zero:
+        if was_consistent and self._table.has_changing_classes and trainer.is_global_zero:
             warn_at_user_line(
                 "HardSampleMonitor saw the label of a sample change. Unless labels are meant to vary, losses are going "
                 "to the wrong samples: call `seed_everything` before the data are split. Data that change between "

@@ -70,6 +70,11 @@ class SampleTable:
         """Whether no loss is finite any more."""
         return max(self.failures.values(), default=-1) > self.last_sound
 
+    @property
+    def has_changing_classes(self) -> bool:
+        """Whether a label has changed among more than two classes. Binary ones are often drawn, as for pairs."""
+        return self.num_relabeled > 0 and bool(self.labels.max() > 1)
+
     def suspects(self) -> list[int]:
         """Return the samples that failed while others did not, or else first; if some were never finite, only those."""
         until = max(self.last_sound, min(self.failures.values(), default=0))

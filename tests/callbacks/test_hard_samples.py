@@ -730,6 +730,17 @@ def test_a_binary_cross_entropy_has_labels_and_predictions(tmp_path, name):
     assert saved["prediction"].tolist() == [predicted[index] for index in range(NUM)]
 
 
+@pytest.mark.parametrize("loss", [with_logits, functional.cross_entropy])
+def test_random_binary_labels_are_assumed_without_a_warning(tmp_path, loss):
+    def of_pairs(logits, labels):
+        return loss(logits, (labels + torch.randint(2, labels.shape)) % 2)
+
+    monitor = HardSampleMonitor(save_figure=False)
+    model = fit(tmp_path, shuffled, monitor, module=partial(Binary, of_pairs))
+    assert monitor.scores.isfinite().all()
+    assert "meant to vary" in monitor.describe_end(model.trainer, model)
+
+
 def test_the_labels_of_a_cross_entropy_go_before_binary_ones(tmp_path):
     module = partial(Binary, lambda *args: with_logits(*args) + functional.cross_entropy(*args))
     fit(tmp_path, shuffled, HardSampleMonitor(save_figure=False), module=module)
