@@ -179,16 +179,6 @@ class TailAveraging(TrainerCallback):
         self._module_weights.reset()
         self._first_step, self._last_update, self._weights.has_diverged = 0, 0, False
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        """Also read the attributes of 0.4.0 and earlier, since some libraries pickle callbacks with their models."""
-        (own := vars(self)).update(state)
-        if "_module_weights" not in own:
-            statistics = own.get("_statistics", AverageStatistics())
-            self._module_weights = held = ModuleWeights(self._weights, statistics)
-            held.step, held.samples = own.pop("_last_step", 0), own.pop("_last_weights", {})
-            held.last_iterate = own.pop("_last_iterate", {})
-            self._weights.has_diverged = own.pop("_has_diverged", False)
-
     @property
     def state_key(self) -> str:
         """Tells instances with different averages apart in a checkpoint."""

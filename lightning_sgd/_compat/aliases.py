@@ -105,10 +105,23 @@ MODULES = {
     "strategies._base.checkpoints.export": "strategies._checkpoints.export",
     "strategies._base.checkpoints.rank_checkpoints": "strategies._core.rank_checkpoints",
     "strategies._base.checkpoints.saved_weights": "strategies._checkpoints.saved_weights",
+    "strategies._base.compensation": "strategies._averaging",
+    "strategies._base.compensation.meter": "strategies._averaging.compensation",
+    "strategies._base.compensation.scaled_step": "strategies._averaging.compensation",
     "strategies._base.evaluation": "strategies._core.evaluation",
     "strategies._base.grace_period": "strategies._stopping.grace_period",
+    "strategies._base.hook_edits": "strategies._weights.hook_edits",
+    "strategies._base.mean_model": "strategies._averaging.mean_model",
+    "strategies._base.outer_rounds": "strategies._averaging.rounds",
+    "strategies._base.reloads": "strategies._guards",
+    "strategies._base.reloads.history": "strategies._guards.reload_history",
+    "strategies._base.reloads.sampler": "strategies._guards.reload_history",
+    "strategies._base.reloads.watch": "strategies._guards.reload_watch",
+    "strategies._base.replica": "strategies._weights.parameters",
     "strategies._base.replica_layout": "strategies._weights.replica_layout",
     "strategies._base.rounds": "strategies._averaging.rounds",
+    "strategies._base.traffic_log": "strategies._core.traffic_log",
+    "strategies._comm.round_means": "strategies._averaging.round_means",
     "strategies.byzantine.overlap": "strategies.byzantine.bucket_scatter",
     "strategies.elastic_local_sgd.data_position": "strategies.elastic_local_sgd.recovery",
     "strategies.hogwild.board": "strategies.hogwild.shared_model",
@@ -119,6 +132,15 @@ MODULES = {
 
 NAMES = {
     "_system.loader_workers:WorkerShield": "strategies._stopping.grace_period:GracePeriod",
+    "callbacks._monitoring.recorders.noise_recorder:_Microbatches": (
+        "callbacks._monitoring.recorders._batch_sources:Microbatches"
+    ),
+    "callbacks._monitoring.recorders.noise_recorder:_Ranks": (
+        "callbacks._monitoring.recorders._batch_sources:Ranks"
+    ),
+    "callbacks._monitoring.recorders.noise_recorder:_Successive": (
+        "callbacks._monitoring.recorders._batch_sources:Successive"
+    ),
     "callbacks.priority_sampling.borrowed:avoid_reentrant_checkpoints": (
         "_capture.loss_listener:avoid_reentrant_checkpoints"
     ),
@@ -144,6 +166,9 @@ NAMES = {
     "sampling:Selection": "sampling.selection:Selection",
     "sampling.loss_recorder:Listening": "_capture.loss_recorder:LossInterceptor",
     "sampling.loss_recorder:priority_mean": "sampling:priority_mean",
+    "strategies._base._user_clipping:_UserClipping": "strategies._averaging.drift_correction:UserClipping",
+    "strategies._base.outer_rounds:PeakBytes": "functional.distributed.traffic:PeakBytes",
+    "strategies._base.replica:Replica": "strategies._weights.parameters:OptimizerParameters",
     # Tensor subclasses that checkpoints may contain.
     "sampling.loss_recorder:Overheard": "_capture.loss_recorder:Tensor",
     "sampling.loss_recorder:TrackedTensor": "_capture.loss_recorder:Tensor",

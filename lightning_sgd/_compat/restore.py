@@ -13,12 +13,13 @@ from types import ModuleType
 from typing import Any
 
 from lightning_sgd._compat.aliases import MEMBERS, MODULES, NAMES
+from lightning_sgd._compat.pickles import complete_old_pickles
 
 ROOT = "lightning_sgd"
 
 
 def restore_old_names() -> None:
-    """Apply the whole table, once, after the subpackages are imported."""
+    """Apply the whole table and the defaults for pickles, once, after the subpackages are imported."""
     for old, new in MODULES.items():
         alias_module(f"{ROOT}.{old}", import_module(f"{ROOT}.{new}"))
     for old, new in NAMES.items():
@@ -26,6 +27,7 @@ def restore_old_names() -> None:
         setattr(import_module(f"{ROOT}.{path}"), name, resolve_name(f"{ROOT}.{new}"))
     for path, renames in MEMBERS.items():
         alias_members(resolve_name(f"{ROOT}.{path}"), renames)
+    complete_old_pickles()
 
 
 def alias_module(path: str, target: ModuleType) -> None:

@@ -127,7 +127,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         fits = fragments == 1 or (isinstance(period, int) and fragments <= period)
         expect(fits, "fragments", "1, or at most `period` if that is constant", fragments, remedy)
         self.outer_lr, self.fragments, self.compression = outer_lr, fragments, compression
-        self._longest_period = max(x or math.inf for x in self.schedule.table.values()) / fragments
+        self._longest_period = longest_period(self.schedule, fragments)
 
     def _due_fragment(self, replica: OptimizerParameters) -> int | None:
         """Return the fragment whose period has ended with this step, if any."""
@@ -509,6 +509,11 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         """Average the weights, since the rounds have no origin."""
         for replica in self.replicas:
             self.average(replica)
+
+
+def longest_period(schedule: PeriodSchedule, fragments: int) -> float:
+    """Return the most steps between two rounds."""
+    return max(period or math.inf for period in schedule.table.values()) / fragments
 
 
 def describe_warm_up(num_steps: int) -> str:

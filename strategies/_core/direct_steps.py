@@ -5,7 +5,6 @@ from typing import Any
 
 import torch
 from lightning.pytorch import Trainer
-from torch import Tensor
 from torch.optim.optimizer import (
     Optimizer,
     register_optimizer_step_post_hook,
@@ -13,7 +12,7 @@ from torch.optim.optimizer import (
 )
 
 from lightning_sgd._inputs.validation import Words, expect, warn_no_effect
-from lightning_sgd.strategies._comm.fingerprints import checksums
+from lightning_sgd.strategies._core.foreign_steps import ForeignSteps, without_compensation
 from lightning_sgd.strategies._core.step import Phase, Step
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 
@@ -22,7 +21,7 @@ class DirectSteps:
     """Counts one step at the end of a batch for parameters that were stepped in it, but not through Lightning.
 
     An optimizer with the parameter groups of one of the Trainer's gets the phases before the update in torch's global
-    hook. Any other may be an inner loop whose steps are undone, so it gets them late, if the weights have moved.
+    hook. Any other gets them late, if one of the Trainer's wraps it or :class:`ForeignSteps` counts its step.
     """
 
     def __init__(self, step: Step, trainer: Trainer) -> None:
@@ -31,8 +30,8 @@ class DirectSteps:
         self._outer: Optimizer | None = None  # which is updating, and may call others
         self._begun: dict[OptimizerParameters, bool] = {}  # in this batch; true until counted here
         self._others: list[Optimizer] = []  # which have stepped without the phases
-        self._before: dict[Tensor, int] = {}  # checksums, unless such steps are known to last
-        self._trained_late: set[Tensor] = set()
+        self._is_foreign = False  # whether the step that begins is such an optimizer's
+        self._foreign = ForeignSteps(self._method, self._module, self._warn)
         step.expect_stale_gradients()
         step.join(Phase.BATCH_START, self._begin_batch)
         step.join(Phase.BEGIN, self._begin_step)
@@ -42,6 +41,7 @@ class DirectSteps:
         progress = loop.automatic_optimization.optim_progress.optimizer.step
         step.patches.wrap(progress, "increment_completed", self._end_optimizer_step)
         step.patches.wrap(loop, "on_advance_end", self._end_batch)
+        step.patches.wrap(trainer.fit_loop, "on_run_end", self._end_training)
         if (scaler := getattr(trainer.precision_plugin, "scaler", None)) is not None:
             step.patches.wrap(scaler, "step", self._step_scaler)
 
@@ -49,6 +49,8 @@ class DirectSteps:
         self._is_in_batch, self._begun = True, {}
 
     def _begin_step(self, replica: OptimizerParameters) -> None:
+        if not self._is_foreign:
+            self._foreign.end_inner_loop(replica)
         self._begun[replica] = False
 
     def _end_optimizer_step(self, original: Callable[[], None]) -> None:
@@ -59,6 +61,10 @@ class DirectSteps:
         self.count()
         self._is_in_batch = False
         original(*args)
+
+    def _end_training(self, original: Callable[[], None]) -> None:
+        self._foreign.warn_of_open_loops()
+        original()
 
     def _step_scaler(self, original: Any, /, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         """See a step even if the scaler skips it, which it may do on one rank only."""
@@ -74,8 +80,7 @@ class DirectSteps:
             self._others.append(optimizer)
         elif (replica := self._owner(optimizer)) is None:
             self._others.append(optimizer)
-            new = list(self._uncounted(optimizer).difference(self._before, self._trained_late))
-            self._before.update(zip(new, checksums(new), strict=True))
+            self._foreign.before_step(optimizer)
         elif self._outer is not None or self._method.needs_gradients:
             self._others.append(optimizer)
         elif self._begun.get(replica, True):
@@ -100,57 +105,59 @@ class DirectSteps:
         if self._outer is not None:  # the user has caught its exception
             self._after_update(self._outer)
         self._is_in_batch = False  # the optimizers of a round are not the user's
-        for optimizer in dict.fromkeys(self._others):
-            params = self._uncounted(optimizer)
-            before = [self._before.get(x) for x in params]
-            if params and (None in before or before != checksums(list(params))):
-                self._begin_late(optimizer, params)
-        self._others, self._before = [], {}
+        if self._others:
+            self._begin_others()
         for replica in filter(self._begun.get, self._method.replicas):
             self._begun[replica] = False
-            self._step.after_update(replica)
+            with self._foreign.counting(replica):
+                self._step.after_update(replica)
             self._step.call(Phase.END, replica)
         self._is_in_batch = True
 
-    def _begin_late(self, optimizer: Optimizer, params: set[Tensor]) -> None:
-        method, name, stepped = self._method, type(self._method).__name__, type(optimizer).__name__
-        self._trained_late |= params
-        others = (each for each in method.replicas if not params.isdisjoint(each.listed))
-        holders = [owner] if (owner := self._owner(optimizer)) else list(others)
-        if not holders and method.num_ranks > 1:
-            self._warn(
-                f"{name} neither counts nor synchronizes the steps of {stepped}, because no optimizer of the Trainer "
-                "has its parameters. Return it from `configure_optimizers`."
-            )
-        for replica in holders:
-            expect(
-                not method.needs_gradients,
-                "optimizer.step",
-                f"called through Lightning, since this {name} needs the gradient before the update",
-                Words(f"a direct step of {stepped}"),
-                "Call `step` of what `self.optimizers()` returns; for SAM, configure its base optimizer. Or use "
-                "LocalSGDStrategy without `warmup_steps`, `drift_correction` and `ranks_per_replica`.",
-            )
-            if getattr(method, "lr_compensation", False):
-                self._warn(
-                    f"`lr_compensation` has no effect on direct steps of {stepped}, which is compiled or not one of "
-                    "the Trainer's. Call `step` of what `self.optimizers()` returns."
-                )
-            replica.is_shared, self._step.has_hooks = False, True
-            self._begin(replica)
+    def _begin_others(self) -> None:
+        foreign = []
+        for optimizer in dict.fromkeys(self._others):
+            if (replica := self._owner(optimizer) or self._wrapper(optimizer)) is None:
+                foreign.append(optimizer)
+            elif replica not in self._begun:
+                self._check_late_step(type(optimizer).__name__)
+                self._begin_late(replica)
+        self._others = []
+        if foreign:
+            self._is_foreign = True
+            for replica in self._foreign.trained(foreign, self._begun):
+                self._begin_late(replica)
+            self._is_foreign = False
+
+    def _check_late_step(self, stepped: str) -> None:
+        expect(
+            not self._method.needs_gradients,
+            "optimizer.step",
+            f"called through Lightning, since this {type(self._method).__name__} needs the gradient before the update",
+            Words(f"a direct step of {stepped}"),
+            "Call `step` of what `self.optimizers()` returns; for SAM, configure its base optimizer. Or use "
+            "LocalSGDStrategy without `warmup_steps`, `drift_correction` and `ranks_per_replica`.",
+        )
+        if getattr(self._method, "lr_compensation", False):
+            self._warn(without_compensation(stepped))
+
+    def _begin_late(self, replica: OptimizerParameters) -> None:
+        replica.is_shared = False
+        self._step.has_hooks = True
+        self._begin(replica)
 
     def _owner(self, optimizer: Optimizer) -> OptimizerParameters | None:
         groups = set(map(id, optimizer.param_groups))
         replicas = self._method.replicas
         return next((x for x in replicas if groups & set(map(id, x.optimizer.param_groups))), None)
 
-    def _uncounted(self, optimizer: Optimizer) -> set[Tensor]:
-        """Return its parameters among ours, unless a step of theirs has begun in this batch."""
-        if (owner := self._owner(optimizer)) is not None:
-            return set(() if owner in self._begun else owner.listed)
-        ours = set(self._module.parameters()).union(*(x.listed for x in self._method.replicas))
-        ours = ours.difference(*(each.listed for each in self._begun))
-        return ours.intersection(x for group in optimizer.param_groups for x in group["params"])
+    def _wrapper(self, optimizer: Optimizer) -> OptimizerParameters | None:
+        """Find the optimizer that has this one as its base: ``load_state_dict`` replaces the groups that they share."""
+        for replica in self._method.replicas:
+            attributes = getattr(replica.optimizer, "__dict__", {}).values()
+            if any(value is optimizer for value in attributes):
+                return replica
+        return None
 
     def _warn(self, message: str) -> None:
         if message not in self._warnings and self._module.global_rank == 0:

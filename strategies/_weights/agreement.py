@@ -186,7 +186,10 @@ def _advice(exchange: AllToAll, optimizers: Sequence[Optimizer], step: int) -> s
             "The ranks have different learning rates: log the metric that a scheduler monitors with `sync_dist=True`, "
             "and set the same rate on all ranks."
         )
-    return "Check for hooks that change weights on some ranks only, and the memory, hardware and library versions."
+    return (
+        "Check for hooks that change weights on some ranks only, for steps of an optimizer that is not the Trainer's, "
+        "and the memory, hardware and library versions."
+    )
 
 
 def _copy_from(

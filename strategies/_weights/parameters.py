@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence, Set
+from enum import IntEnum
 from typing import Any
 
 import torch
@@ -16,6 +17,15 @@ from lightning_sgd.functional.distributed.flat_buffers import (
     same_tensors,
     unique,
 )
+
+
+class SteppedBy(IntEnum):
+    """Whose steps have been counted, in a module that steps optimizers itself. Checkpoints store the numbers."""
+
+    NOBODY = 0
+    FOREIGN = 1
+    FOREIGN_EXCHANGED = 2
+    OWN = 3
 
 
 class OptimizerParameters:
@@ -40,6 +50,7 @@ class OptimizerParameters:
         self.index, self.optimizer = index, optimizer
         self.num_steps, self.num_since = 0, 0
         self.is_shared, self.had_gradients = True, False
+        self.stepped_by = SteppedBy.NOBODY
         self.loss: Tensor | None = None
         self.extra_tensors: list[Tensor] = []
         self._params: list[Tensor] = []
@@ -126,6 +137,7 @@ class OptimizerParameters:
             "num_since": self.num_since,
             "is_shared": self.is_shared,
             "had_gradients": self.had_gradients,
+            "stepped_by": int(self.stepped_by),
             "trainable": positions(self.tensors, self.listed),
         }
 
@@ -133,6 +145,9 @@ class OptimizerParameters:
         """Restore the counts, and the parameters that the saved state belongs to: ``tensors``, or else by position."""
         self.num_steps, self.num_since = state["num_steps"], state["num_since"]
         self.is_shared, self.had_gradients = state["is_shared"], state.get("had_gradients", False)
+        # Before 0.7.0, only a step through Lightning left a trace.
+        shown = SteppedBy.OWN if self.had_gradients else SteppedBy.NOBODY
+        self.stepped_by = SteppedBy(state.get("stepped_by", shown))
         # Without the key, the saved state covers frozen parameters too; the next `update` drops them.
         listed = self.listed
         self.tensors = tensors or [listed[i] for i in state.get("trainable", range(len(listed)))]

@@ -30,6 +30,7 @@ from lightning_sgd import (
     StochasticSignStrategy,
 )
 from lightning_sgd.optimizers._overrides import override, restore, scheduled_lrs
+from lightning_sgd.strategies._core import foreign_steps
 from lightning_sgd.strategies._stopping import preemption
 
 NUM_STEPS = 14
@@ -262,6 +263,83 @@ class Accumulating(Wrapped):
             super().training_step(batch)
 
 
+class Reptile(Wrapped):
+    """Adapts the weights over batches 0 to 2, 3 and 4, and 5 and 6; the difference is the gradient of its own step."""
+
+    def training_step(self, batch):
+        if batch in (0, 3, 5):
+            self.start = [x.detach().clone() for x in self.parameters()]
+        self.zero_grad()
+        self.loss().backward()
+        self.adapt()
+        if batch in (2, 4, 6):
+            for x, start in zip(self.parameters(), self.start, strict=True):
+                x.grad = start - x.data
+                x.data.copy_(start)
+            self.update()
+
+    def adapt(self):
+        torch.optim.SGD(self.parameters(), 0.1).step()
+
+
+class ReptileByHand(Reptile):
+    """The oracle, whose inner loop no strategy can see."""
+
+    def adapt(self):
+        for x in self.parameters():
+            x.data.add_(x.grad, alpha=-0.1)
+
+
+class DirectReptile(Reptile, Direct):
+    pass
+
+
+def announcing(module):
+    """Apply the upgrade step for inner loops that are longer than the period."""
+
+    class Announcing(module):
+        def training_step(self, batch):
+            if self.global_step == 0:
+                self.optimizers().step()
+            super().training_step(batch)
+
+    return Announcing()
+
+
+class Switching(Wrapped):
+    def on_train_epoch_end(self):
+        self.update = adam(self.parameters()).step
+
+
+INNER_LOOPS = {
+    "plain": local,
+    "int2": AVERAGING["int2"],
+    "outer": partial(local, outer_optimizer="nesterov"),
+    "overlap": AVERAGING["overlap"],
+    **{name: NEED_GRADIENTS[name] for name in ("byzantine", "sharded", "warm-up", "drift")},
+}
+
+
+def inner_loops(run, resumed):
+    found = {}
+    for module in Reptile, ReptileByHand:
+        for name, make in INNER_LOOPS.items():
+            found[name, module.__name__] = run(module(), make)
+        found["announced", module.__name__] = run(announcing(module), AVERAGING["gossip"])
+    with mock.patch.object(foreign_steps, "checksums", wraps=foreign_steps.checksums) as spy:
+        run(Accumulating(BYSTANDERS["inner loop"]))
+    return found | {
+        "checksums": spy.call_count,
+        "DirectReptile": run(DirectReptile()),
+        "resumed Reptile": resumed(Reptile, AVERAGING["int2"]),
+        "resumed Sharpness": resumed(Sharpness, local),
+        "resumed Foreign": resumed(Foreign, local),
+        "long inner loop": run(Reptile(), AVERAGING["gossip"]),
+        "Switching": run(Switching()),
+        "never counted": run(Foreign(), NEED_GRADIENTS["drift"]),
+    }
+
+
 class Eager(LocalSGDStrategy):
     def before_step(self, replica):
         assert not torch.compiler.is_compiling()
@@ -332,6 +410,7 @@ def everything(folder, rank):
         for name, other in BYSTANDERS.items():
             found["int2", name] = run(Accumulating(other), AVERAGING["int2"])
             found["sharded", name] = run(Accumulating(other), ShardedStepStrategy)
+        found |= inner_loops(run, resumed)
     # A report would abort the process group, which the next run needs.
     with torchrun(rank, 2), mock.patch.object(preemption, "report_failure"):
         for name, make in NEED_GRADIENTS.items():
@@ -392,11 +471,34 @@ class TestOnTwoRanks:
         assert_same(ranks[0], (strategy, name), (strategy, "nothing"))
         assert ranks[0][strategy, name]["steps"] == 6
 
+    @pytest.mark.parametrize("name", [*INNER_LOOPS, "announced"])
+    def test_an_inner_loop_over_batches_is_no_step(self, ranks, name):
+        assert_same(ranks[0], (name, "Reptile"), (name, "ReptileByHand"))
+
+    def test_a_foreign_optimizer_only_warns_where_the_gradient_is_needed(self, ranks):
+        first, second = ranks[0]["never counted"]["said"]
+        assert "steps of Adam, which it takes for an inner loop" in first
+        assert "saw no step of optimizer 0" in second
+
+    def test_a_direct_step_ends_an_inner_loop_too(self, ranks):
+        assert_same(ranks[0], "DirectReptile", ("plain", "ReptileByHand"))
+
+    def test_a_resumed_run_knows_which_optimizer_counts(self, ranks):
+        assert_same(ranks[0], "resumed Reptile", ("int2", "ReptileByHand"))
+        for found in ranks[0]["resumed Sharpness"], ranks[0]["resumed Foreign"]:
+            assert (found["steps"], found["said"]) == (NUM_STEPS, [])
+
+    def test_inner_loops_take_checksums_only_before_the_first_step(self, ranks):
+        # Before and after the loop of the first batch, and before that of the second.
+        assert ranks[0]["checksums"] == 3
+
     @pytest.mark.parametrize(
         ("key", "text"),
         [
             ("late", "`lr_compensation` has no effect on direct steps"),
             ("Unlisted", "no optimizer of the Trainer has its parameters"),
+            ("long inner loop", "begin the first batch with `self.optimizers().step()`"),
+            ("Switching", "steps of Adam, which it takes for an inner loop"),
             ("ByHand", "saw no step of optimizer 0"),
             *(((x, "subclass"), "skip `Subclass.average`") for x in ("int2", "outer", "overlap")),
         ],

@@ -37,6 +37,8 @@ _HEAVY_BALL = re.compile(
     r"(Paged|Fused|DeepSpeedCPU)?(SGD|RMSprop|AdamW?|Adamax|RAdam|NovoGrad)(\d+bit|Fp8)?"
 )
 
+NUM_MOVING_SUMS = 5
+
 
 class Source(ABC):
     """Take coordinates of each backward pass, and turn those of a step into estimates of Tr(Σ) and ‖G‖².
@@ -168,7 +170,7 @@ class Successive(Source):
     def __init__(self, num_coordinates: int | None) -> None:
         super().__init__(num_coordinates)
         # Moving sums of the variance of a batch, its correction, ‖G‖², the rise of the products, and its error.
-        self._recent = torch.zeros(5)
+        self._moving_sums = torch.zeros(NUM_MOVING_SUMS)
 
     def first_step(self, step: int, stride: int) -> int | None:
         """Record runs of steps, each with other coordinates."""
@@ -190,8 +192,8 @@ class Successive(Source):
         products = (torch.stack(rows[:-1]) * (row * self._weights)).sum(1)
         rise = products[:-1].mean() - products[-1]
         new = torch.stack([trace / max(size, 1), signal - products[-1], signal, rise])
-        new, recent = new.nan_to_num(0.0, 0.0, 0.0), _DECAY * upload(self._recent, new.device)
-        self._recent = torch.cat([recent[:-1] + new, recent[-1:].hypot(new[-1:])])
+        new, recent = new.nan_to_num(0.0, 0.0, 0.0), _DECAY * upload(self._moving_sums, new.device)
+        self._moving_sums = torch.cat([recent[:-1] + new, recent[-1:].hypot(new[-1:])])
         return terms
 
     def is_distorted(self, trainer: Trainer, is_small: bool) -> bool:
@@ -199,19 +201,23 @@ class Successive(Source):
 
         The extrapolation needs products that fall with the lag. At the edge of stability they rise, and it is too low.
         """
-        variance, correction, signal, rise, error = self._recent.tolist()
+        variance, correction, signal, rise, error = self._moving_sums.tolist()
         oscillates = rise > max(4 * error, signal / 8)
         is_distorted = oscillates or (is_small and abs(correction) > variance / 4)
         return bool(reduce_max(trainer, [float(is_distorted)])[0])
 
     def state_dict(self) -> dict[str, Any]:
-        return super().state_dict() | {"recent": self._recent.cpu()}
+        return super().state_dict() | {"recent": self._moving_sums.cpu()}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Restore :meth:`state_dict`; checkpoints up to 0.5.0 have fewer moving sums."""
+        """Restore :meth:`state_dict`."""
         super().load_state_dict(state_dict)
-        recent = state_dict.get("recent", self._recent)
-        self._recent = nn.functional.pad(recent, (0, len(self._recent) - len(recent)))
+        self._moving_sums = padded_sums(state_dict.get("recent", self._moving_sums))
+
+
+def padded_sums(sums: Tensor) -> Tensor:
+    """Add the moving sums that releases up to 0.5.0 did not keep."""
+    return nn.functional.pad(sums, (0, NUM_MOVING_SUMS - len(sums)))
 
 
 def momentum_of(trainer: Trainer) -> float:

@@ -1,0 +1,233 @@
+"""Give an unpickled plug-in, and each of its parts, the attributes that were added after the release that made it.
+
+darts and ``save_hyperparameters`` pickle callbacks, and unpickling does not call ``__init__``. Rows are never deleted.
+An attribute that changes its type or shape gets a new name, so that a row can convert the old one.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from functools import partial, partialmethod
+from typing import Any, TypeAlias
+
+import torch
+from lightning.pytorch.strategies import DDPStrategy
+from torch import nn
+
+from lightning_sgd._lightning.namespaces import matching
+from lightning_sgd._lightning.patches import Patches
+from lightning_sgd.callbacks._monitoring._guard import Guard
+from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector, KeptBatches
+from lightning_sgd.callbacks._monitoring.guarded_callback import GuardedCallback
+from lightning_sgd.callbacks._monitoring.monitor import Monitor
+from lightning_sgd.callbacks._monitoring.recorders._batch_sources import Successive, padded_sums
+from lightning_sgd.callbacks._monitoring.recorders.gradient_window import GradientWindow
+from lightning_sgd.callbacks._monitoring.recorders.noise_recorder import NoiseRecorder
+from lightning_sgd.callbacks._monitoring.recorders.recorder import Collected
+from lightning_sgd.callbacks._monitoring.step_monitor import StepMonitor
+from lightning_sgd.callbacks._training._renamed_keys import RenamedKeys
+from lightning_sgd.callbacks.batch_size_doubling.batch_size_doubling import BatchSizeDoubling
+from lightning_sgd.callbacks.byzantine_monitor import ByzantineMonitor
+from lightning_sgd.callbacks.communication_monitor.communication_monitor import CommunicationMonitor
+from lightning_sgd.callbacks.hard_sample_monitor.hard_sample_monitor import HardSampleMonitor
+from lightning_sgd.callbacks.hard_sample_monitor.table import SampleTable
+from lightning_sgd.callbacks.rank_monitor.features import FeatureTracker
+from lightning_sgd.callbacks.rank_monitor.rank_monitor import RankMonitor
+from lightning_sgd.callbacks.tail_averaging._own_average import OwnAverage
+from lightning_sgd.callbacks.tail_averaging.averaged_weights import AveragedWeights
+from lightning_sgd.callbacks.tail_averaging.batch_statistics import AverageStatistics
+from lightning_sgd.callbacks.tail_averaging.module_weights import ModuleWeights
+from lightning_sgd.callbacks.tail_averaging.tail_averaging import TailAveraging, _LoopPatches
+from lightning_sgd.callbacks.weight_rescaling.weight_rescaling import WeightRescaling
+from lightning_sgd.functional.distributed.local_sgd import PeriodSchedule
+from lightning_sgd.functional.distributed.traffic import PeakBytes
+from lightning_sgd.functional.noise.spikes import NormHistory
+from lightning_sgd.functional.robust.rejections import DEVIATIONS, RejectionTally
+from lightning_sgd.strategies import (
+    ElasticLocalSGDStrategy,
+    LocalSGDStrategy,
+    OverlapLocalSGDStrategy,
+)
+from lightning_sgd.strategies._averaging.compensation import ScaledStep
+from lightning_sgd.strategies._averaging.parameter_averaging import (
+    ParameterAveragingStrategy,
+    longest_period,
+)
+from lightning_sgd.strategies._averaging.rounds import Round, Rounds, RoundSettings
+from lightning_sgd.strategies._core.common_model import CommonModel
+from lightning_sgd.strategies._core.evaluation import Evaluation
+from lightning_sgd.strategies._core.payload import Payload
+from lightning_sgd.strategies._core.rank_checkpoints import RankCheckpoints
+from lightning_sgd.strategies._core.traffic_log import TrafficLog
+from lightning_sgd.strategies._core.unwrapped import UnwrappedStrategy
+from lightning_sgd.strategies._guards.blend_check import BlendCheck
+from lightning_sgd.strategies._guards.reload_history import History, LineChecksums, Sampler
+from lightning_sgd.strategies._guards.reload_watch import ReloadWatch
+from lightning_sgd.strategies._stopping.failed_loaders import FailedLoaders
+from lightning_sgd.strategies._stopping.grace_period import GracePeriod
+from lightning_sgd.strategies._weights.parameters import OptimizerParameters, SteppedBy
+from lightning_sgd.strategies.byzantine.byzantine import ByzantineStrategy
+from lightning_sgd.strategies.byzantine.dropped_gradients import DroppedGradients
+from lightning_sgd.strategies.byzantine.fault_log import FaultLog
+
+Default: TypeAlias = Callable[[Any], object] | bool | float | str | None
+"""A constant, or a function of the unpickled object. The rows above it have been applied."""
+
+
+def _module_weights(old: Any) -> ModuleWeights:
+    own = vars(old)
+    held = ModuleWeights(old._weights, own.get("_statistics", AverageStatistics()))
+    held.step = own.pop("_last_step", 0)
+    held.samples = own.pop("_last_weights", {})
+    held.last_iterate = own.pop("_last_iterate", {})
+    old._weights.has_diverged = own.pop("_has_diverged", False)
+    return held
+
+
+def _fixed_source(old: Any) -> Callable[[object], bool]:
+    """Begin new sums, as any ``fit`` does. These releases never chose extra passes in place of a source."""
+    NoiseRecorder.__init__(old, old.num_coordinates, old.by_layer, old.seed, _never)
+    return _never
+
+
+def _never(_: object) -> bool:
+    return False
+
+
+def _longest_period(old: Any) -> float:
+    return longest_period(old.schedule, old.fragments)
+
+
+def _samplers(old: Any) -> list[Sampler]:
+    old._history = History(seen=old._history.seen)  # its other fields judged edits by their size
+    return [Sampler(() if old._made is None else old._made.params)]
+
+
+DEFAULTS: dict[type, dict[str, Default]] = {
+    # Callbacks and their parts.
+    AveragedWeights: {"has_diverged": False},
+    BatchSizeDoubling: {"_is_counted": False},
+    ByzantineMonitor: {
+        "deviations": lambda old: {kind: RejectionTally(old.horizon) for kind in DEVIATIONS}
+    },
+    CommunicationMonitor: {"_batch_sizes": lambda _: [], "_step_clock": None, "_stopped_at": None},
+    GradientCollector: {"_sampled_at": -1, "kept": lambda _: KeptBatches()},
+    GradientWindow: {"_began_at": 0},
+    Guard: {
+        "is_set_up": False,
+        "position": "",
+        "rendezvous": None,
+        "_last_step": -1,
+        "_num_calls": lambda _: Counter(),
+        "_user_modules": lambda _: set(),
+    },
+    GuardedCallback: {"_guard": Guard, "_has_cleaned_up": False},
+    HardSampleMonitor: {"_loss_history": lambda _: {}},
+    Monitor: {"_has_spoken": False, "_warning": ""},
+    NoiseRecorder: {"_can_draw": _fixed_source},
+    NormHistory: {"peaks": lambda _: {}},
+    RankMonitor: {
+        "measure_features": True,
+        "_early_stops": lambda _: [],
+        "_features": lambda _: FeatureTracker(),
+        "_first_step": None,
+        "_has_named_unseen": False,
+        "_steps_per_batch": 1,
+        "_timers": lambda _: [],
+    },
+    SampleTable: {
+        "contributions": lambda _: torch.zeros(0, 0, device="cpu"),
+        "failures": lambda _: {},
+        "last_sound": -1,
+    },
+    StepMonitor: {"_source": lambda old: vars(old).pop("recorder", None) or Collected()},
+    Successive: {"_moving_sums": lambda old: padded_sums(vars(old).pop("_recent", torch.zeros(0)))},
+    TailAveraging: {
+        "keep_average": False,
+        "_loop_patches": lambda _: _LoopPatches(),
+        "_module_weights": _module_weights,
+        "_own_average": lambda _: OwnAverage(),
+        "_renamed_keys": lambda _: RenamedKeys(),
+    },
+    WeightRescaling: {"_renamed_keys": lambda _: RenamedKeys()},
+    # Strategies and their parts.
+    ByzantineStrategy: {
+        "faults": lambda old: FaultLog(old.rule.num_byzantine, old.momenta.beta),
+        "_drop_warnings": lambda old: DroppedGradients(old.faults),
+    },
+    CommonModel: {"blends": lambda old: BlendCheck(old._named_buffers)},
+    DroppedGradients: {
+        "_faults": lambda old: FaultLog(old._num_byzantine, 0.0),
+        "_warned": lambda _: set(),
+    },
+    ElasticLocalSGDStrategy: {
+        "lr_compensation": False,
+        "_longest_period": _longest_period,
+        "_resumed_from": None,
+    },
+    Evaluation: {"_validation": None},
+    GracePeriod: {"_patches": lambda _: Patches()},
+    LocalSGDStrategy: {"lr_compensation": False, "_longest_period": _longest_period},
+    OptimizerParameters: {"stepped_by": SteppedBy.NOBODY},
+    OverlapLocalSGDStrategy: {
+        "schedule": lambda old: PeriodSchedule(old.period),
+        "_longest_period": _longest_period,
+    },
+    ParameterAveragingStrategy: {
+        "_peak_bytes": lambda _: PeakBytes(),
+        "_rounds": lambda _: Rounds([], RoundSettings()),
+        "_scaled_steps": lambda _: {},
+    },
+    RankCheckpoints: {"_unedited": lambda _: {}},
+    ReloadWatch: {
+        "marked": lambda _: [],
+        "_checksums": lambda _: LineChecksums(),
+        "_had_load": False,
+        "_is_alone": True,
+        "_is_new_batch": False,
+        "_removers": lambda _: [],
+        "_samplers": _samplers,
+        "_trace": lambda _: [],
+        "_warns_after": torch.inf,
+        "_witness": lambda _: [],
+    },
+    Round: {"_check": None},
+    Rounds: {
+        "has_origin": lambda old: any(each.origin is not None for each in old),
+        "has_state": lambda old: old.has_origin or bool(old.corrections),
+    },
+    Sampler: {"addresses": None},
+    ScaledStep: {"_lrs": lambda _: {}},
+    TrafficLog: {"payload": lambda _: Payload(nn.Module())},
+    UnwrappedStrategy: {
+        "_base_class": lambda old: matching(vars(old).get("_accelerator"), DDPStrategy),
+        "_grace_period": lambda _: GracePeriod(),
+        "_loaders": lambda _: FailedLoaders(),
+    },
+}
+"""By class; subclasses get the rows of their bases first."""
+
+
+def complete_old_pickles() -> None:
+    """Let the classes of the table apply it whenever they are unpickled."""
+    for cls in DEFAULTS:
+        cls.__setstate__ = partialmethod(_set_state, cls)  # type: ignore[attr-defined]  # `object` has none
+
+
+def _set_state(self: Any, cls: type[Any], state: Any) -> None:
+    # A base has rows too, or a user's mixin restores the state.
+    getattr(super(cls, self), "__setstate__", partial(_assign, self))(state)
+    for name, default in DEFAULTS[cls].items():
+        # The value of the class may not fit this object's arguments.
+        is_set = name in vars(self) if hasattr(self, "__dict__") else hasattr(self, name)
+        if not is_set:
+            setattr(self, name, default(self) if callable(default) else default)
+
+
+def _assign(self: object, state: Any) -> None:
+    attributes, slots = state if isinstance(state, tuple) else (state, {})
+    if attributes:
+        vars(self).update(attributes)
+    for name, value in slots.items():
+        setattr(self, name, value)

@@ -1,0 +1,123 @@
+"""Pickles of every public callback and strategy, from before and after a ``fit``.
+
+After a release, call :func:`store` with ``tests/checkpoints/COMMIT/plugins.zip``. Stored pickles refer to
+:class:`Classifier`, and to the keys of ``VARIANTS``.
+"""
+
+import inspect
+import pickle
+import tempfile
+import zipfile
+
+import torch
+from lightning.pytorch import Callback, LightningModule, seed_everything
+from lightning.pytorch.strategies import Strategy
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+import lightning_sgd
+from support.settings import SETTINGS
+from support.training import trainer
+
+VARIANTS = {
+    "TailIndexMonitor.recorded": {},
+    "CriticalBatchSizeMonitor.recorded": {},
+    "CriticalBatchSizeMonitor.accumulated": {},
+    "TailAveraging.default": {},
+    "LocalSGDStrategy.outer": {"period": 2, "compression": "int4", "outer_optimizer": "nesterov"},
+    "LocalSGDStrategy.drift": {"period": 2, "drift_correction": True},
+    "LocalSGDStrategy.tail": {"period": None, "average": "tail"},
+    "LocalSGDStrategy.int2": {"period": 2, "compression": "int2", "lr_compensation": True},
+    "OverlapLocalSGDStrategy.delayed": {"period": 2, "outer_optimizer": "delayed_average"},
+}
+"""Settings that give a plug-in other parts than those of ``SETTINGS`` do."""
+
+ONLY_IN_MAIN_PROCESS = {
+    f"{name}Strategy"
+    for name in ("Byzantine", "ElasticLocalSGD", "Hogwild", "ShardedStep", "StochasticSign")
+}
+"""A rank that has trained with these cannot pickle them, but the process that has forked it can."""
+
+
+class Classifier(LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.net = nn.Sequential(nn.Linear(8, 8), nn.LayerNorm(8), nn.ReLU(), nn.Linear(8, 4))
+
+    def forward(self, x):
+        return self.net(x)
+
+    def training_step(self, batch, batch_idx):
+        return nn.functional.cross_entropy(self(batch[0]), batch[1])
+
+    def validation_step(self, batch, batch_idx):
+        pass
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.05)
+
+
+class Student(lightning_sgd.TeacherStudent):
+    configure_optimizers = Classifier.configure_optimizers
+
+
+def cases():
+    classes = {name: getattr(lightning_sgd, name) for name in lightning_sgd.__all__}
+    names = [
+        k for k, x in classes.items() if inspect.isclass(x) and issubclass(x, (Callback, Strategy))
+    ]
+    return [*names, *VARIANTS]
+
+
+def build(case, **more):
+    kind = getattr(lightning_sgd, case.partition(".")[0])
+    repeatable = {"save_figure": False, "max_overhead": None}
+    accepted = inspect.signature(kind).parameters
+    settings = (SETTINGS | VARIANTS).get(case, {}) | more
+    return kind(**settings | {name: x for name, x in repeatable.items() if name in accepted})
+
+
+def fit(case, plugin, folder):
+    """Train a new model on one rank; return its weights and the logged metrics."""
+    seed_everything(0, verbose=False)
+    module = Classifier()
+    x = torch.rand(96, 8)
+    data = [DataLoader(TensorDataset(x, x[:, :4].argmax(1)), 4)] * 2
+    settings = {"strategy": plugin} if isinstance(plugin, Strategy) else {"callbacks": [plugin]}
+    if isinstance(plugin, Strategy):  # a new Trainer rejects what the last one has set
+        vars(plugin).update(_accelerator=None, cluster_environment=None, _precision_plugin=None)
+    if case == "TeacherAlignmentMonitor":
+        module = Student()
+        data = [lightning_sgd.TeacherStudentData()]
+    if case == "ByzantineMonitor":
+        settings["strategy"] = lightning_sgd.ByzantineStrategy(
+            "krum", num_byzantine=1, workers="micro_batch"
+        )
+    if case in ("ByzantineMonitor", "CriticalBatchSizeMonitor.accumulated"):
+        settings["accumulate_grad_batches"] = 6
+    run = trainer(
+        folder,
+        max_epochs=-1,
+        max_steps=4 if case in SETTINGS else 26,
+        limit_val_batches=2,
+        **settings,
+    )
+    run.fit(module, *data)
+    if torch.distributed.is_initialized():
+        torch.distributed.destroy_process_group()
+    return module.state_dict(), dict(run.callback_metrics)
+
+
+def store(path):
+    """Write the pickles of the installed version. An existing file is never replaced."""
+    with (
+        zipfile.ZipFile(path, "x", zipfile.ZIP_DEFLATED) as archive,
+        tempfile.TemporaryDirectory() as folder,
+    ):
+        for case in cases():
+            plugin = build(case)
+            archive.writestr(f"{case}/new", pickle.dumps(plugin))
+            if case in ONLY_IN_MAIN_PROCESS:
+                plugin = build(case, start_method="fork")
+            fit(case, plugin, folder)
+            archive.writestr(f"{case}/used", pickle.dumps(plugin))

@@ -1,0 +1,122 @@
+"""What a release has pickled has all attributes of today's plug-in, and trains and measures as that does."""
+
+import io
+import pickle
+import sys
+import warnings
+import zipfile
+from collections import defaultdict
+from pathlib import Path
+
+import pytest
+import torch
+from lightning.pytorch import Callback
+from support.pickled_plugins import ONLY_IN_MAIN_PROCESS, build, cases, fit
+
+from lightning_sgd import RankMonitor
+
+ARCHIVES = sorted(Path(__file__).parent.glob("checkpoints/*/plugins.zip"))
+OLDER = "d914324b", "ed7cf797", "75334aee"
+"""These have no strategies from after a ``fit``, and their pickles train only with ``--full-matrix``."""
+
+pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="the files hold a PosixPath")
+
+
+def parts_of(plugin):
+    """Return the objects of this package that a pickle of the plug-in holds."""
+    found = []
+
+    class Collector(pickle.Pickler):
+        def reducer_override(self, value):
+            if type(value).__module__.startswith("lightning_sgd."):
+                found.append(value)
+            return NotImplemented
+
+    Collector(io.BytesIO()).dump(plugin)
+    return found
+
+
+def attributes_by_class(plugin):
+    found = defaultdict(list)
+    for part in parts_of(plugin):
+        found[type(part)].append({*getattr(part, "__dict__", ()), *getattr(part, "__slots__", ())})
+    return {kind: set.intersection(*names) for kind, names in found.items()}
+
+
+def outcome(case, plugin, folder):
+    """Return the weights, the metrics other than times, and the warnings, in which a monitor reports its errors."""
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        if isinstance(plugin, Callback):
+            plugin.state_dict()
+        weights, metrics = fit(case, plugin, folder)
+    metrics = {k: x for k, x in metrics.items() if not k.startswith("comm")}
+    return weights | metrics, {
+        str(x.message) for x in caught if x.category.__name__ == "NoEffectWarning"
+    }
+
+
+def stored(case):
+    for path in ARCHIVES:
+        with zipfile.ZipFile(path) as archive:
+            for moment in ("new", "used"):
+                if (name := f"{case}/{moment}") in archive.namelist():
+                    yield path.parent.name, moment, archive.read(name)
+
+
+@pytest.mark.parametrize("case", cases())
+def test_a_plugin_that_a_release_has_pickled_works(case, tmp_path, is_full_matrix):
+    today = build(case)
+    attributes = {"new": attributes_by_class(today)}
+    settings = {k: x for k, x in vars(today).items() if type(x) in (bool, int, float, str)}
+    expected = {"new": outcome(case, today, tmp_path)}
+    attributes["used"] = (
+        attributes["new"] if case in ONLY_IN_MAIN_PROCESS else attributes_by_class(today)
+    )
+    expected["used"] = outcome(case, today, tmp_path)
+
+    for release, moment, content in stored(case):
+        old = pickle.loads(content)
+        missing = {
+            f"{type(part).__name__}.{name}"
+            for part in parts_of(old)
+            for name in attributes[moment].get(type(part), ())
+            if not hasattr(part, name)
+        }
+        assert not missing, f"{release}, {moment}: add them to `DEFAULTS` in `_compat/pickles.py`"
+        if moment == "new":  # a default of the class may be wrong for these arguments
+            filled = {k: getattr(old, k) for k in settings if k.encode() not in content}
+            assert filled == {k: settings[k] for k in filled}, release
+        if release in OLDER and not is_full_matrix:
+            continue
+        if case in ONLY_IN_MAIN_PROCESS:
+            old._start_method = "popen"  # which starts no process for one rank
+        values, said = outcome(case, old, tmp_path)
+        assert said == expected[moment][1], (release, moment)
+        torch.testing.assert_close(values, expected[moment][0], equal_nan=True)
+
+
+@pytest.mark.parametrize("release", ["58f51b58", "e640632b"])
+def test_no_stored_pickle_is_left_out(release):
+    with zipfile.ZipFile(
+        Path(__file__).parent / "checkpoints" / release / "plugins.zip"
+    ) as archive:
+        names = archive.namelist()
+    assert len(names) == 2 * 37
+    assert {name.partition("/")[0] for name in names} <= set(cases())
+
+
+class Reopening:
+    def __setstate__(self, state):
+        vars(self).update(state, is_reopened=True)
+
+
+class Mixed(RankMonitor, Reopening):
+    pass
+
+
+def test_a_subclass_gets_the_defaults_and_keeps_its_own_restoration():
+    monitor = Mixed()
+    del monitor.measure_features
+    copy = pickle.loads(pickle.dumps(monitor))
+    assert (copy.measure_features, copy.is_reopened) == (True, True)
