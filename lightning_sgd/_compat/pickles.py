@@ -75,13 +75,17 @@ Default: TypeAlias = Callable[[Any], object] | bool | float | str | None
 """A constant, or a function of the unpickled object. The rows above it have been applied."""
 
 
+def _take(self: object, name: str, default: object) -> Any:
+    """Remove and return an attribute that a later release has replaced."""
+    return vars(self).pop(name, default)
+
+
 def _module_weights(old: Any) -> ModuleWeights:
-    own = vars(old)
-    held = ModuleWeights(old._weights, own.get("_statistics", AverageStatistics()))
-    held.step = own.pop("_last_step", 0)
-    held.samples = own.pop("_last_weights", {})
-    held.last_iterate = own.pop("_last_iterate", {})
-    old._weights.has_diverged = own.pop("_has_diverged", False)
+    held = ModuleWeights(old._weights, getattr(old, "_statistics", AverageStatistics()))
+    held.step = _take(old, "_last_step", 0)
+    held.samples = _take(old, "_last_weights", {})
+    held.last_iterate = _take(old, "_last_iterate", {})
+    old._weights.has_diverged = _take(old, "_has_diverged", False)
     return held
 
 
@@ -141,8 +145,8 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "failures": lambda _: {},
         "last_sound": -1,
     },
-    StepMonitor: {"_source": lambda old: vars(old).pop("recorder", None) or Collected()},
-    Successive: {"_moving_sums": lambda old: padded_sums(vars(old).pop("_recent", torch.zeros(0)))},
+    StepMonitor: {"_source": lambda old: _take(old, "recorder", None) or Collected()},
+    Successive: {"_moving_sums": lambda old: padded_sums(_take(old, "_recent", torch.zeros(0)))},
     TailAveraging: {
         "keep_average": False,
         "_loop_patches": lambda _: _LoopPatches(),
@@ -201,7 +205,7 @@ DEFAULTS: dict[type, dict[str, Default]] = {
     ScaledStep: {"_lrs": lambda _: {}},
     TrafficLog: {"payload": lambda _: Payload(nn.Module())},
     UnwrappedStrategy: {
-        "_base_class": lambda old: matching(vars(old).get("_accelerator"), DDPStrategy),
+        "_base_class": lambda old: matching(old.accelerator, DDPStrategy),
         "_grace_period": lambda _: GracePeriod(),
         "_loaders": lambda _: FailedLoaders(),
     },

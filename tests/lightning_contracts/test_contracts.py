@@ -31,6 +31,7 @@ from torch.utils.data import DataLoader
 from lightning_sgd._lightning import (
     checkpoints,
     cli,
+    fetching,
     launchers,
     loops,
     modules,
@@ -823,3 +824,33 @@ def test_only_the_statistics_epoch_of_swa_skips_the_backward_pass():
     callbacks = [StochasticWeightAveraging(0.1, 1, device=None), reader]
     Trainer(**QUIET, callbacks=callbacks).fit(model)
     assert seen == [False, False, True, True]
+
+
+@pytest.mark.parametrize("is_early", [False, True])
+@pytest.mark.parametrize("reload", [0, 1])
+def test_every_batch_passes_the_reader_and_hooks_see_the_loaders(patches, reload, is_early):
+    events = []
+    data = DataLoader(torch.zeros(2, 32))
+
+    def reader(source, start):
+        assert source.loader is data
+        for batch in start():
+            assert fetching.fetches_for_validation(trainer) != source.is_training
+            events.append("train" if source.is_training else "validate")
+            yield batch
+
+    class Module(BoringModel):
+        def on_fit_start(self):
+            assert not is_early or trainer.estimated_stepping_batches == 4
+            fetching.read_through(trainer, patches, reader)
+            fetching.after_fetches(trainer, patches, lambda: events.append("fetched"))
+
+        def on_train_batch_end(self, output, batch, index):
+            assert trainer.fit_loop._combined_loader.flattened == [data]
+            assert fetching.fetches_next(trainer) == (index == 0)
+            assert not fetching.has_stream_ended(trainer)
+
+    settings = {"max_epochs": 2, "num_sanity_val_steps": 0, "limit_val_batches": 2}
+    trainer = Trainer(**QUIET | settings, reload_dataloaders_every_n_epochs=reload)
+    trainer.fit(Module(), data, data)
+    assert events == (["train", "fetched"] * 2 + ["validate"] * 2) * 2

@@ -213,6 +213,26 @@ def test_sigterm_at_other_moments(moment, workers, settings, tmp_path, assert_ex
     assert_exact(job)
 
 
+@pytest.mark.full_matrix
+@pytest.mark.parametrize(
+    ("strategy", "workers"), [*product(ARGUMENTS, ["decoders"]), ("LocalSGDStrategy", "forkserver")]
+)
+def test_a_job_whose_loaders_die_of_the_signal_saves(strategy, workers, tmp_path):
+    # The signal comes with five batches of a step left, of which at most four are prefetched.
+    job = job_in(
+        tmp_path, strategy, workers=workers, moment="batch", trainer={"accumulate_grad_batches": 7}
+    )
+    with launched(job) as process:
+        when_held(
+            job, lambda: process.poll() is None, lambda: signal_group(process.pid, signal.SIGTERM)
+        )
+        assert process.wait(PROCESS_SECONDS) == 143
+    assert_stopped(job)
+    assert "repeated an earlier batch" in " ".join(job.path("output.txt").read_text().split())
+    resume(replace(job, workers="none"))
+    assert torch.load(job.path("result.0"))["validated"] == [2, 4, 6]
+
+
 def test_ctrl_c_in_a_terminal(tmp_path, assert_exact):
     job = job_in(tmp_path, moment="step", workers="persistent")
     forked(job, to_groups(job, signal.SIGINT))

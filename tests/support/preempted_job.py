@@ -151,6 +151,9 @@ class Hold(Callback):
         if not trainer.sanity_checking:
             self.num_batches += self.job.path("sent").exists()
 
+    def on_train_batch_end(self, trainer, module, output, batch, index):
+        self.hold(trainer, "batch", (trainer.current_epoch, index) == (1, 1))
+
     def on_validation_batch_start(self, trainer, module, batch, index):
         self.on_train_batch_start(trainer)
         self.hold(trainer, "validation", (trainer.current_epoch, index) == (1, 2))
@@ -193,6 +196,20 @@ def note_worker(job, _):
     job.mark(f"worker.{os.getpid()}")
 
 
+class Decoded(TensorDataset):
+    """Each worker keeps a subprocess, which a signal to the job kills."""
+
+    decoder = None
+
+    def __getitem__(self, index):
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
+        self.decoder = self.decoder or subprocess.Popen(["cat"], **pipes)
+        self.decoder.stdin.write(b"x")
+        if not self.decoder.stdout.read(1):
+            raise BrokenPipeError
+        return super().__getitem__(index)
+
+
 def loaders(job):
     x, noise = torch.randn(2, 8 * VALIDATION_BATCHES, 8, generator=torch.Generator().manual_seed(0))
     y, settings = x.flip(1).tanh() + 0.1 * noise, {}
@@ -202,7 +219,12 @@ def loaders(job):
             "persistent_workers": job.workers == "persistent",
             "worker_init_fn": partial(note_worker, job),
         }
-    training = TensorDataset(x[: 8 * BATCHES], y[: 8 * BATCHES])
+        if job.workers == "forkserver":
+            settings["multiprocessing_context"] = "forkserver"
+        elif multiprocessing.get_start_method() == "forkserver":  # whose workers die of the signal
+            settings["multiprocessing_context"] = "fork"
+    kind = Decoded if job.workers == "decoders" else TensorDataset
+    training = kind(x[: 8 * BATCHES], y[: 8 * BATCHES])
     return (
         lightning_sgd.ResumableDataLoader(training, 4, shuffle=True, **settings),
         DataLoader(TensorDataset(x, y), 4, **settings),
