@@ -19,6 +19,7 @@ from torch.utils.data import DataLoader
 
 from lightning_sgd._lightning.fetching import Source, read_through
 from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors.batches import clone_batch, leaves
 from lightning_sgd._tensors.samples import has_plain_batches, loader_batch_size, worker_settings
 
@@ -80,7 +81,8 @@ class FailedLoaders:
         if key in self._spares and self._spares[key].loader_id == id(source.loader):
             return
         copy = None
-        with suppress(Exception):  # not every object can be inspected or copied
+        # Not every object can be inspected or copied, and a lazy one may draw random numbers.
+        with suppress(Exception), random_states_kept([]):
             copy = clone_batch(batch) if _is_small(batch) else None
         self._spares[key] = _Spare(id(source.loader), copy)
 
@@ -88,8 +90,9 @@ class FailedLoaders:
         """Tell whether the error of a loader has followed a signal."""
         if self.stop is None or not self.stop.tolerates_loader_error():
             return False
-        last_line = str(error).strip().rpartition("\n")[2]  # a worker sends its traceback
-        self._error = self._error or f"{type(error).__name__}: {last_line:.200}"
+        # The message of a worker's error is its traceback.
+        last_line = f"{type(error).__name__}: {error}".strip().splitlines()[-1]
+        self._error = self._error or last_line[:200]
         return True
 
     def replacement(self, source: Source, step: int) -> Any:

@@ -353,3 +353,13 @@ def test_a_batch_that_is_not_kept_is_loaded_anew_without_moving_the_loader(batch
     loaders.keep(source, batch)
     assert loaders.replacement(source, 0).tolist() == [0, 1]
     assert loader.state_dict()["num_batches"] == 2
+
+
+def test_keeping_a_batch_draws_no_random_number():
+    class Augmented:
+        def clone(self):
+            return torch.rand(1)
+
+    before = torch.get_rng_state()
+    failed_loaders.FailedLoaders().keep(Source([], True, 0), Augmented())
+    assert torch.get_rng_state().equal(before)

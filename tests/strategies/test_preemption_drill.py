@@ -228,7 +228,7 @@ def test_a_job_whose_loaders_die_of_the_signal_saves(strategy, workers, tmp_path
         )
         assert process.wait(PROCESS_SECONDS) == 143
     assert_stopped(job)
-    assert "repeated an earlier batch" in " ".join(job.path("output.txt").read_text().split())
+    assert "failed after the signal" in " ".join(job.path("output.txt").read_text().split())
     resume(replace(job, workers="none"))
     assert torch.load(job.path("result.0"))["validated"] == [2, 4, 6]
 
