@@ -49,6 +49,8 @@ def outcome(case, plugin, folder):
         warnings.simplefilter("always")
         if isinstance(plugin, Callback):
             plugin.state_dict()
+        elif plugin.reloads is not None:  # as when a Trainer that was pickled with it saves
+            plugin.reloads.state_dict()
         weights, metrics = fit(case, plugin, folder)
     metrics = {k: x for k, x in metrics.items() if not k.startswith("comm")}
     return weights | metrics, {

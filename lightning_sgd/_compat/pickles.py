@@ -104,7 +104,8 @@ def _longest_period(old: Any) -> float:
 
 
 def _samplers(old: Any) -> list[Sampler]:
-    old._history = History(seen=old._history.seen)  # its other fields judged edits by their size
+    seen = {key: number for number, key in enumerate(old._history.seen)}
+    old._history = History(seen=seen)  # its other fields judged edits by their size
     return [Sampler(() if old._made is None else old._made.params)]
 
 
