@@ -69,7 +69,9 @@ START, DECAY, NUM_BATCHES = 0.5, 0.999, 100
 _RESTARTS = "TailAveraging: the module's weights have changed, so the average restarts."
 
 
-class _LoopPatches(Patches):
+class LoopPatches(Patches):
+    """The patches of the running loops."""
+
     def __getstate__(self) -> dict[str, Any]:
         """Leave the trainer out of copies."""
         return vars(Patches())
@@ -168,7 +170,7 @@ class TailAveraging(TrainerCallback):
         self._weights_only = WeightsOnlyCheckpoints()
         self._own_average, self._renamed_keys = OwnAverage(), RenamedKeys()
         self._is_resumed = False
-        self._patches, self._loop_patches = Patches(), _LoopPatches()
+        self._patches, self._loop_patches = Patches(), LoopPatches()
         self._was_trainable: dict[int, bool] = {}  # by `id`, at the last step of its optimizer
         self._reset()
         check_saves_after_fit(_check_saved_weights)

@@ -1,7 +1,8 @@
 """Give an unpickled plug-in, and each of its parts, the attributes that were added after the release that made it.
 
 darts and ``save_hyperparameters`` pickle callbacks, and unpickling does not call ``__init__``. Rows are never deleted.
-An attribute that changes its type or shape gets a new name, so that a row can convert the old one.
+An attribute that changes its type or shape gets a new name, so that a row can convert the old one. Private names appear
+as strings, since they are the keys of stored data.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ from lightning_sgd.callbacks.tail_averaging._own_average import OwnAverage
 from lightning_sgd.callbacks.tail_averaging.averaged_weights import AveragedWeights
 from lightning_sgd.callbacks.tail_averaging.batch_statistics import AverageStatistics
 from lightning_sgd.callbacks.tail_averaging.module_weights import ModuleWeights
-from lightning_sgd.callbacks.tail_averaging.tail_averaging import TailAveraging, _LoopPatches
+from lightning_sgd.callbacks.tail_averaging.tail_averaging import LoopPatches, TailAveraging
 from lightning_sgd.callbacks.weight_rescaling.weight_rescaling import WeightRescaling
 from lightning_sgd.functional.distributed.local_sgd import PeriodSchedule
 from lightning_sgd.functional.distributed.traffic import PeakBytes
@@ -81,11 +82,12 @@ def _take(self: object, name: str, default: object) -> Any:
 
 
 def _module_weights(old: Any) -> ModuleWeights:
-    held = ModuleWeights(old._weights, getattr(old, "_statistics", AverageStatistics()))
+    weights = vars(old)["_weights"]
+    held = ModuleWeights(weights, getattr(old, "_statistics", AverageStatistics()))
     held.step = _take(old, "_last_step", 0)
     held.samples = _take(old, "_last_weights", {})
     held.last_iterate = _take(old, "_last_iterate", {})
-    old._weights.has_diverged = _take(old, "_has_diverged", False)
+    weights.has_diverged = _take(old, "_has_diverged", False)
     return held
 
 
@@ -104,9 +106,11 @@ def _longest_period(old: Any) -> float:
 
 
 def _samplers(old: Any) -> list[Sampler]:
-    seen = {key: number for number, key in enumerate(old._history.seen)}
-    old._history = History(seen=seen)  # its other fields judged edits by their size
-    return [Sampler(() if old._made is None else old._made.params)]
+    stored = vars(old)
+    seen = {key: number for number, key in enumerate(stored["_history"].seen)}
+    stored["_history"] = History(seen=seen)  # its other fields judged edits by their size
+    made = _take(old, "_made", None)
+    return [Sampler(() if made is None else made.params)]
 
 
 DEFAULTS: dict[type, dict[str, Default]] = {
@@ -150,7 +154,7 @@ DEFAULTS: dict[type, dict[str, Default]] = {
     Successive: {"_moving_sums": lambda old: padded_sums(_take(old, "_recent", torch.zeros(0)))},
     TailAveraging: {
         "keep_average": False,
-        "_loop_patches": lambda _: _LoopPatches(),
+        "_loop_patches": lambda _: LoopPatches(),
         "_module_weights": _module_weights,
         "_own_average": lambda _: OwnAverage(),
         "_renamed_keys": lambda _: RenamedKeys(),
@@ -161,9 +165,9 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "faults": lambda old: FaultLog(old.rule.num_byzantine, old.momenta.beta),
         "_drop_warnings": lambda old: DroppedGradients(old.faults),
     },
-    CommonModel: {"blends": lambda old: BlendCheck(old._named_buffers)},
+    CommonModel: {"blends": lambda old: BlendCheck(vars(old)["_named_buffers"])},
     DroppedGradients: {
-        "_faults": lambda old: FaultLog(old._num_byzantine, 0.0),
+        "_faults": lambda old: FaultLog(vars(old)["_num_byzantine"], 0.0),
         "_warned": lambda _: set(),
     },
     ElasticLocalSGDStrategy: {

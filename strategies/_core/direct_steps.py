@@ -30,7 +30,7 @@ class DirectSteps:
         self._outer: Optimizer | None = None  # which is updating, and may call others
         self._begun: dict[OptimizerParameters, bool] = {}  # in this batch; true until counted here
         self._others: list[Optimizer] = []  # which have stepped without the phases
-        self._is_foreign = False  # whether the step that begins is such an optimizer's
+        self._is_foreign = False  # whether the step that begins is another optimizer's
         self._foreign = ForeignSteps(self._method, self._module, self._warn)
         step.expect_stale_gradients()
         step.join(Phase.BATCH_START, self._begin_batch)

@@ -158,20 +158,20 @@ class _Batches:
 
     def __next__(self) -> Any:
         if self._has_failed:
-            return self._replace()
+            return self._next_spare()
         try:
             batch = next(self._iterator)
         except Exception as error:
             if isinstance(error, StopIteration) or not self._owner.tolerates(error):
                 raise
             self._has_failed = True
-            return self._replace()
+            return self._next_spare()
         if batch is not None:
             self._owner.keep(self._source, batch)
         self._count += 1
         return batch
 
-    def _replace(self) -> Any:
+    def _next_spare(self) -> Any:
         stop = self._owner.stop
         length = sized_len(self._source.loader)
         assert stop is not None

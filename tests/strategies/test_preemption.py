@@ -18,6 +18,7 @@ from lightning.pytorch import Callback, Trainer, seed_everything
 from lightning.pytorch.callbacks import OnExceptionCheckpoint
 from lightning.pytorch.plugins.environments import SLURMEnvironment
 from support.callback_training import Classifier, digits
+from support.markers import in_full_matrix
 from support.once import once
 from support.preempted_job import enter_slurm, fake_scontrol
 from support.rank_processes import run_as_torchrun
@@ -304,8 +305,7 @@ def test_after_a_signal_the_straggler_catches_up(tmp_path, kind, batches, ahead)
     assert_resumes(make, tmp_path, "on_exception.ckpt", [ahead], through)
 
 
-@pytest.mark.parametrize(("number", "error"), SIGNALS)
-@pytest.mark.matrix
+@pytest.mark.parametrize(("number", "error"), [SIGNALS[0], in_full_matrix(*SIGNALS[1].values)])
 def test_ranks_that_exchange_in_every_step_stop_within_a_batch(tmp_path, number, error):
     make, others = partial(GossipPGAStrategy, period=3), [Signals({1: 4}, number)]
     stopped = run_as_torchrun(train(make, tmp_path, {}, every=None, others=others), 2, tmp_path)
