@@ -122,6 +122,7 @@ class _Patch:
             self._store(self.stored)
         elif (above := self.stack[index]).stored is self.value:
             above.original, above.stored = self.original, self.stored
+        self.value = _Absent  # a wrapper refers to its patch, and that cycle would keep the owner
 
     def _store(self, value: object) -> None:
         owner, name = self.owner, self.name

@@ -110,6 +110,14 @@ def test_a_copied_handle_restores_the_copied_owner(clone):
     assert loop.run() == "ABC"
 
 
+def test_a_removed_patch_frees_its_owner_without_a_garbage_collection():
+    loop = Loop()  # such as the fetcher of a reloaded loader, whose workers end with it
+    appending(loop, "a").remove()
+    alive = weakref.ref(loop)
+    del loop
+    assert alive() is None
+
+
 def test_a_patch_that_is_never_removed_does_not_keep_its_owner_alive():
     loop = Loop()
     appending(loop, "a")
