@@ -82,7 +82,7 @@ class _Table:
         self.path = path
         self.ignores_case = ignores_case
         self.is_step_guessed = False  # by a name in another letter case
-        self.main_header: list[str] = []
+        self.known_headers: list[list[str]] = []
         self.names: dict[str, int] = {}
         self.columns: list[int] = []
         self.delimiter = ","
@@ -104,7 +104,11 @@ class _Table:
             return 0
         rows = file.head(layout.delimiter)
         main = next(filter(_names_a_step, rows), layout)
-        self.main_header = list(filter(None, main.names))
+        self.known_headers = [_filled(main.names)]
+        # A row that names a step may also be a setting above the table.
+        is_wider = len(_filled(layout.names)) > len(_filled(main.names))
+        if is_wider and not any(map(_is_numeric, layout.names)):
+            self.known_headers.append(_filled(layout.names))
         header = _first_header(rows, main)
         titles = [row for row in rows if row.header_end < header.header_end]
         self.counts["unnamed"] = sum(any(map(_is_numeric, row.names)) for row in titles)
@@ -248,7 +252,7 @@ class _Table:
         return bool((is_next_epoch & (np.diff(epochs.steps) < 0)).any())
 
     def _is_header(self, row: Sequence[str]) -> bool:
-        if self.main_header and list(filter(None, map(str.strip, row))) == self.main_header:
+        if _filled(row) in self.known_headers:
             return True
         if any(map(_is_numeric, row)):
             return False
@@ -337,8 +341,12 @@ def _first_header(rows: Sequence[Layout], main: Layout) -> Layout:
     return main
 
 
+def _filled(cells: Sequence[str]) -> list[str]:
+    return list(filter(None, map(str.strip, cells)))
+
+
 def _has_only_numbers(row: Layout) -> bool:
-    return all(map(_is_numeric, filter(None, row.names)))
+    return all(map(_is_numeric, _filled(row.names)))
 
 
 def _is_numeric(cell: str) -> bool:

@@ -46,6 +46,13 @@ def test_numbers_without_a_header_get_a_note(read, above):
     assert notes == ["2 rows above the first header are left out: no column names their numbers"]
 
 
+@pytest.mark.parametrize("above", ["schedule,step\n\n", "schedule,step\nlr,0.1\n"])
+def test_a_setting_that_reads_step_does_not_hide_the_header(read, above):
+    series, _ = read(above + "epoch,loss,lr\n0,3,1\n1,2,1\n2,1,1\n")
+    found = {name: each.values.tolist() for name, each in series.items()}
+    assert found == {"loss": [3, 2, 1], "lr": [1, 1, 1]}
+
+
 def test_a_value_that_reads_step_makes_no_header(read):
     series, _ = read("epoch,loss,schedule\n0,3,step\n1,2,step\n")
     assert series["loss"].values.tolist() == [3, 2]
