@@ -31,8 +31,9 @@ class ForeignSteps:
         self._name = type(method).__name__
         self._stepped = ""  # the class of the last such optimizer, for messages
         self._before: dict[Tensor, int] = {}  # checksums from before the steps of this batch
-        self._lasting: set[Tensor] = set()  # known to keep their steps
-        self._num_checks: Counter[Tensor] = Counter()
+        self._lasting: set[Tensor] = set()  # those of the Trainer's optimizers that keep such steps
+        # By name, since an inner loop may assign a new copy of a submodule in each batch.
+        self._num_checks: Counter[str] = Counter()
         # Batches with steps that were not counted: since the last one that was, and the most between any two.
         self._lengths: Counter[OptimizerParameters] = Counter()
         self._longest: Counter[OptimizerParameters] = Counter()
@@ -40,7 +41,7 @@ class ForeignSteps:
     def before_step(self, optimizer: Optimizer) -> None:
         """Note the weights that a foreign optimizer is about to update, where it matters whether they stay so."""
         params = _parameters(optimizer)
-        watched = self._unlisted(params)
+        watched = set(self._unlisted(params).values())
         for replica in filter(self._may_count, self._method.replicas):
             watched |= params.intersection(replica.listed)
         if new := list(watched.difference(self._before, self._lasting)):
@@ -64,6 +65,7 @@ class ForeignSteps:
             if not self._may_count(replica):
                 self._lengths[replica] += 1
             elif self._have_moved(stepped):
+                self._lasting |= stepped
                 found.append(replica)
         self._before = {}
         self.warn_of_open_loops(PATIENCE)
@@ -77,7 +79,9 @@ class ForeignSteps:
         if replica.stepped_by is SteppedBy.OWN:
             return
         replica.stepped_by = max(replica.stepped_by, SteppedBy.FOREIGN)
-        if self._num_bytes() != before or replica.num_since < replica.num_steps:
+        # On one rank, a round changes the weights only if it has state, as for an outer step.
+        rounds_act = self._method.num_ranks > 1 or self._method.reloads is not None
+        if self._num_bytes() != before or (rounds_act and replica.num_since < replica.num_steps):
             replica.stepped_by = SteppedBy.FOREIGN_EXCHANGED
             if getattr(self._method, "lr_compensation", False):
                 self._warn(without_compensation(self._stepped))
@@ -111,27 +115,28 @@ class ForeignSteps:
 
     def _have_moved(self, params: set[Tensor]) -> bool:
         before = [self._before.get(x) for x in params]  # unknown for a compiled step
-        if None not in before and before == checksums(list(params)):
-            return False
-        self._lasting |= params
-        return True
+        return None in before or before != checksums(list(params))
 
-    def _unlisted(self, params: set[Tensor]) -> set[Tensor]:
+    def _unlisted(self, params: set[Tensor]) -> dict[str, Tensor]:
         """Return those of the module that no optimizer of the Trainer has, while they are still compared."""
         others = params.difference(*(replica.listed for replica in self._method.replicas))
         if not others or self._method.num_ranks == 1:
-            return set()
-        ours = others.intersection(self._module.parameters())
-        return {x for x in ours if self._num_checks[x] < MAX_CHECKS}
+            return {}
+        named = self._module.named_parameters()
+        return {name: x for name, x in named if x in others and self._num_checks[name] < MAX_CHECKS}
 
     def _check_unlisted(self, optimizer: Optimizer, params: set[Tensor]) -> None:
         unlisted = self._unlisted(params)
-        self._num_checks.update(unlisted)
+        self._num_checks.update(unlisted.keys())
         listed = (replica.listed for replica in self._method.replicas)
-        if unlisted and all(map(params.isdisjoint, listed)) and self._have_moved(unlisted):
+        if not unlisted or not all(map(params.isdisjoint, listed)):
+            return
+        if self._have_moved(set(unlisted.values())):
+            self._num_checks.update(dict.fromkeys(unlisted, MAX_CHECKS))  # no further checks
             self._warn(
                 f"{self._name} neither counts nor synchronizes the steps of {type(optimizer).__name__}, because no "
-                "optimizer of the Trainer has its parameters. Return it from `configure_optimizers`."
+                "optimizer of the Trainer has its parameters. Unless these are a copy for an inner loop, return it "
+                "from `configure_optimizers`."
             )
 
     def _num_bytes(self) -> float:

@@ -1,9 +1,11 @@
 """Every optimizer step is seen, however the module takes it. All runs on two ranks share one launch."""
 
 import copy
+import gc
 import pickle
 import re
 import warnings
+import weakref
 from functools import partial
 from pathlib import Path
 from unittest import mock
@@ -306,6 +308,25 @@ def announcing(module):
     return Announcing()
 
 
+class Copying(Wrapped):
+    """Adapts a new submodule in each batch, as first-order MAML does."""
+
+    def __init__(self):
+        super().__init__()
+        self.copies = []
+
+    def training_step(self, batch):
+        self.adapted = copy.deepcopy(self.net)
+        self.copies.append(weakref.ref(self.adapted.weight))
+        descend(self.adapted.parameters())
+        super().training_step(batch)
+
+    def on_train_epoch_end(self):
+        del self.adapted
+        gc.collect()
+        self.num_alive = sum(each() is not None for each in self.copies)
+
+
 class Switching(Wrapped):
     def on_train_epoch_end(self):
         self.update = adam(self.parameters()).step
@@ -328,8 +349,12 @@ def inner_loops(run, resumed):
         found["announced", module.__name__] = run(announcing(module), AVERAGING["gossip"])
     with mock.patch.object(foreign_steps, "checksums", wraps=foreign_steps.checksums) as spy:
         run(Accumulating(BYSTANDERS["inner loop"]))
+        found["checksums"] = spy.call_count
+        spy.reset_mock()
+        run(Copying())
+    run(copying := Copying())  # without the spy, which keeps its arguments
+    found["copies"] = spy.call_count, copying.num_alive
     return found | {
-        "checksums": spy.call_count,
         "DirectReptile": run(DirectReptile()),
         "resumed Reptile": resumed(Reptile, AVERAGING["int2"]),
         "resumed Sharpness": resumed(Sharpness, local),
@@ -492,6 +517,9 @@ class TestOnTwoRanks:
         # Before and after the loop of the first batch, and before that of the second.
         assert ranks[0]["checksums"] == 3
 
+    def test_copies_for_inner_loops_are_compared_once_and_not_kept(self, ranks):
+        assert ranks[0]["copies"] == (2, 0)
+
     @pytest.mark.parametrize(
         ("key", "text"),
         [
@@ -520,6 +548,20 @@ class TestOnTwoRanks:
 
     def test_the_strategy_of_the_guide(self, ranks):
         torch.testing.assert_close(ranks[1]["example"]["weights"], by_hand([1, 3, 6, 10]))
+
+
+@pytest.mark.parametrize("make", [partial(LocalSGDStrategy, period=1), ShardedStepStrategy])
+def test_an_inner_loop_on_one_rank_is_plain_training_and_does_not_warn(make, tmp_path):
+    plain, module = Reptile(), Reptile()
+    trainer(tmp_path).fit(plain, list(range(7)))
+    trainer(tmp_path, strategy=make()).fit(module, list(range(7)))
+    assert module.net.weight.equal(plain.net.weight)
+
+
+def test_an_outer_step_in_the_first_inner_loop_warns_on_one_rank_too(tmp_path):
+    running = trainer(tmp_path, strategy=LocalSGDStrategy(period=1, outer_optimizer="nesterov"))
+    with pytest.warns(UserWarning, match="begin the first batch with"):
+        running.fit(Reptile(), list(range(7)))
 
 
 @pytest.mark.parametrize(("keeps_writes", "expected"), [(True, 7.0), (False, 2.0)])
