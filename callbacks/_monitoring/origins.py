@@ -96,6 +96,14 @@ def describe_classes(hard: list[int], labels: Tensor) -> str:
     return f"{noun} {names} ({100 * fraction:.2g}% of the samples) {verb} hard as a whole"
 
 
+def assumes_random_labels() -> str:
+    """Return the sentence for a closing message, if the binary label of a sample has changed."""
+    return detail(
+        " This assumes that the binary label of a sample is meant to vary, as for random pairs.",
+        " Assumes random labels, as for pairs.",
+    )
+
+
 def origins_of(dataset: Any, own: Tensor) -> Origins:
     """Follow indices through subsets, and wrappers that are seen to keep the order; a few samples are loaded."""
     indices, layer, classes = own, dataset, None

@@ -19,6 +19,7 @@ from lightning_sgd._tensors.batches import map_leaves
 from lightning_sgd._tensors.distributed import gather_numbers
 from lightning_sgd.callbacks._monitoring.messages import describe_idle
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
+from lightning_sgd.callbacks._monitoring.origins import assumes_random_labels
 from lightning_sgd.callbacks.hard_sample_monitor.capture import LossCapture, capture_obstacle
 from lightning_sgd.callbacks.hard_sample_monitor.findings import describe_failures, describe_ranking
 from lightning_sgd.callbacks.hard_sample_monitor.outputs import publish
@@ -223,8 +224,7 @@ class HardSampleMonitor(Monitor):
             assumption = " This assumes that `collate_fn` keeps the order of the samples."
             said += detail(assumption, " Assumes `collate_fn` keeps the order.")
         if table.num_relabeled and not table.has_changing_classes:
-            assumption = " This assumes that the binary label of a sample is meant to vary, as for random pairs."
-            said += detail(assumption, " Assumes random labels, as for pairs.")
+            said += assumes_random_labels()
         return said
 
     def reset(self) -> None:

@@ -28,7 +28,11 @@ from lightning_sgd._tensors.batches import clone_batch
 from lightning_sgd._tensors.devices import to_host
 from lightning_sgd._tensors.distributed import gather_numbers
 from lightning_sgd._tensors.samples import num_samples
-from lightning_sgd.callbacks._monitoring.origins import describe_classes, describe_indices
+from lightning_sgd.callbacks._monitoring.origins import (
+    assumes_random_labels,
+    describe_classes,
+    describe_indices,
+)
 from lightning_sgd.callbacks.priority_sampling.borrowed import side_effect_free_eval
 from lightning_sgd.callbacks.priority_sampling.candidates import check_selectable, take_candidates
 from lightning_sgd.callbacks.priority_sampling.exchange import ScoredBatch, exchange
@@ -93,6 +97,7 @@ class PriorityRun:
         self.num_batches = self.num_by_priority = self.num_rows = self.num_trained = 0
         self._generator = torch.Generator().manual_seed(seed)
         self._has_diverged = self._warned_of_labels = self._warned_of_loss = False
+        self._has_varying_labels = False
         self._draw: Draw | None = None
         self._rows = BatchRows(0)
         self._weights: Tensor | None = None
@@ -340,6 +345,8 @@ class PriorityRun:
         )
         hard = hard_classes(scores, classes)
         found = f"; {describe_classes(hard, classes)}." if hard else "."
+        if self._has_varying_labels and not self._warned_of_labels:
+            found += assumes_random_labels()
         return drawn + detail(f"; {concentration}{named}") + found + self._advice(scores)
 
     def _advice(self, scores: Tensor) -> str:
@@ -513,7 +520,11 @@ class PriorityRun:
         before, now = self.classes[own], batch.labels.numpy()
         self.classes[own] = now
         has_changed = (before != now) & (before >= 0) & (now >= 0)
-        if batch.labels_are_comparable and not self._warned_of_labels and has_changed.any():
+        if not (batch.labels_are_comparable and has_changed.any()):
+            return
+        self._has_varying_labels = True
+        is_binary = max(before.max(), now.max()) <= 1  # such labels are often drawn, as for pairs
+        if not (is_binary or self._warned_of_labels):
             self._warned_of_labels = True
             warn_at_user_line(
                 "PrioritySampling saw the label of a sample change. Unless labels are meant to vary, scores are going "

@@ -104,6 +104,17 @@ def test_rows_that_cannot_be_followed_warn(tmp_path):
         fit(tmp_path, quiet(), Reordering())
 
 
+def test_random_binary_labels_are_assumed_without_a_warning(tmp_path):
+    class Pairs(Linear):
+        def loss(self, logits, y):
+            return super().loss(logits[:, :2], (y + torch.randint(2, y.shape)) % 2)
+
+    fit(tmp_path, callback := quiet(), Pairs())
+    assert "meant to vary" in callback.run.conclusion()
+    fit(tmp_path, callback := quiet())
+    assert "meant to vary" not in callback.run.conclusion()
+
+
 def test_a_failing_hook_leaves_no_mode_active(tmp_path):
     with pytest.raises(ZeroDivisionError):
         fit(tmp_path, quiet(), hooked(lambda *_: 1 / 0))
