@@ -176,7 +176,7 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "_resumed_from": None,
     },
     Evaluation: {"_validation": None},
-    GracePeriod: {"_patches": lambda _: Patches()},
+    GracePeriod: {"_early_signals": None, "_patches": lambda _: Patches()},
     LocalSGDStrategy: {"lr_compensation": False, "_longest_period": _longest_period},
     OptimizerParameters: {"stepped_by": SteppedBy.NOBODY},
     OverlapLocalSGDStrategy: {
@@ -188,7 +188,7 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "_rounds": lambda _: Rounds([], RoundSettings()),
         "_scaled_steps": lambda _: {},
     },
-    RankCheckpoints: {"_unedited": lambda _: {}},
+    RankCheckpoints: {"_resumed_at": None, "_unedited": lambda _: {}},
     ReloadWatch: {
         "marked": lambda _: [],
         "_checksums": lambda _: LineChecksums(),

@@ -12,7 +12,7 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 
 from lightning_sgd._lightning.namespaces import is_instance, matching
-from lightning_sgd._lightning.patches import assign, require
+from lightning_sgd._lightning.patches import Patches, assign, require
 from lightning_sgd._lightning.plugins import cluster_environment
 
 EXIT_CODE = 128 + signal.SIGTERM
@@ -20,6 +20,18 @@ EXIT_CODE = 128 + signal.SIGTERM
 
 SIGTERM_HOOK = "_broadcast_sigterm_tensor"
 """Method of ``fit_loop.epoch_loop`` that is called before every batch on several ranks, to learn whether to stop."""
+
+
+def after_signal_registration(
+    trainer: Trainer, patches: Patches, function: Callable[[], object]
+) -> None:
+    """Call a function once Lightning has installed its handlers, which is before the sanity check."""
+
+    def register(original: Callable[[], None]) -> None:
+        original()
+        function()
+
+    patches.wrap(require(trainer, "_signal_connector"), "register_signal_handlers", register)
 
 
 def mark_sigterm_received(trainer: Trainer) -> None:

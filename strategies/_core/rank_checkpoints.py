@@ -87,12 +87,18 @@ class RankCheckpoints:
         self.restored: frozenset[str] | None = None
         self._has_warned_of_missing = False
         self._random_states: PendingRandomStates | None = None
+        self._resumed_at: tuple[int, int] | None = None
         self._started = 0.0
         self._unedited: dict[str, int] = {}  # digests of the weights that were loaded as saved
 
     def begin(self) -> None:
         """Note that a run has connected its ranks, and may load a checkpoint next."""
         self.is_awaited, self._started = True, time.time()
+        self._resumed_at = None
+
+    def note_resume(self, checkpoint: Mapping[str, Any]) -> None:
+        """Note the step of the restored state, which rank 0 alone must not save over that of all ranks."""
+        self._resumed_at = self._steps(checkpoint)
 
     def expect_none(self, trainer: Trainer) -> None:
         """Raise if other ranks have loaded a checkpoint, but this one has not."""
@@ -109,7 +115,7 @@ class RankCheckpoints:
 
         A run that fails before its first step overwrites no file, which may be the one it was resuming from.
         """
-        if _has_failed_at_the_start(rank.module, checkpoint) and is_there(filepath):
+        if self._has_failed_at_the_start(rank.module, checkpoint) and is_there(filepath):
             rank_zero_warn(
                 f"{filepath} was not overwritten: the run failed before its first step and has nothing to save."
             )
@@ -156,6 +162,22 @@ class RankCheckpoints:
                 if rank.global_rank == 0:
                     write_file(rank.io, checkpoint, filepath, options)
             del pieces, checkpoint  # unmaps the files
+
+    def _has_failed_at_the_start(
+        self, module: LightningModule | None, checkpoint: Checkpoint
+    ) -> bool:
+        if module is None:
+            return False
+        steps = self._steps(checkpoint)
+        if any(steps):
+            return steps == self._resumed_at and self.method.has_failed_rank
+        # Where processes were forked, Lightning handles their errors in the first one, whose module has no trainer.
+        trainer = attached_trainer(module)
+        return trainer is None or trainer.interrupted
+
+    def _steps(self, checkpoint: Mapping[str, Any]) -> tuple[int, int]:
+        """Return Lightning's count and the strategy's, since direct steps raise only the latter."""
+        return checkpoint["global_step"], self.method.num_replica_steps
 
     def _warn_of_missing_parameters(self, module: LightningModule, checkpoint: Checkpoint) -> None:
         if self._has_warned_of_missing:
@@ -337,11 +359,3 @@ def _piece(rank: Rank, common: Checkpoint, part: Checkpoint | None) -> Piece:
         borrowed = {name for name, param in params if param.requires_grad}
     piece = make_piece(common if rank.global_rank < size else None, part, borrowed)
     return {**piece, COMMON: None} if rank.global_rank else piece
-
-
-def _has_failed_at_the_start(module: LightningModule | None, checkpoint: Checkpoint) -> bool:
-    if module is None or checkpoint["global_step"]:
-        return False
-    # Where processes were forked, Lightning handles their errors in the first one, whose module has no trainer.
-    trainer = attached_trainer(module)
-    return trainer is None or trainer.interrupted

@@ -53,6 +53,7 @@ from lightning_sgd.strategies._stopping import preemption
 from lightning_sgd.strategies._stopping.failed_loaders import FailedLoaders
 from lightning_sgd.strategies._stopping.grace_period import GracePeriod
 from lightning_sgd.strategies._stopping.preemption import INTERVAL, SharedStop
+from lightning_sgd.strategies._stopping.signal_notes import SignalNotes
 from lightning_sgd.strategies._weights import agreement, replica_layout
 from lightning_sgd.strategies._weights.replica_layout import (
     RanksPerReplica,
@@ -177,7 +178,10 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
             every = INTERVAL
         interval = None if every and not period else every
         rewind = self._evaluation.before_validation
-        return SharedStop(self._trainer, exchange, interval, rewind, self._loaders)
+        signals = self._grace_period.take_early_signals()
+        if signals is None:
+            signals = SignalNotes(self._trainer, is_shared=interval != 0)
+        return SharedStop(self._trainer, exchange, interval, rewind, self._loaders, signals)
 
     @contextmanager
     def tensor_init_context(self, empty_init: bool | None = None) -> Iterator[None]:
@@ -246,8 +250,11 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
         self._checkpoints.restored = None
         self._evaluation.attach(trainer)
         self._grace_period.time_saves(trainer, has_folders=self._is_gathered)
-        if self.exchange is not None and self.sigterm_every_n_batches != 0:
-            self._loaders.attach(trainer)
+        if self.exchange is not None:
+            stops_together = self.sigterm_every_n_batches != 0
+            self._grace_period.note_early_signals(trainer, is_shared=stops_together)
+            if stops_together:
+                self._loaders.attach(trainer)
 
     def _refuse_unsupported(self) -> None:
         if self.world_size == self.num_replicas == 1:
@@ -537,6 +544,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
         states = list(map(sharded_for, self.optimizers, checkpoint["optimizer_states"]))
         super().load_optimizer_state_dict({**checkpoint, "optimizer_states": states})
         self._checkpoints.restore(self._trainer, checkpoint)
+        self._checkpoints.note_resume(checkpoint)
         self._phases.join(Phase.BATCH_START, self._checkpoints.restore_random_states)
 
     def lightning_module_state_dict(self) -> dict[str, Any]:

@@ -17,8 +17,9 @@ from lightning.pytorch.utilities import rank_zero_warn
 from lightning_sgd._lightning.checkpoints import after_writes
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
-from lightning_sgd._lightning.signals import requeue_signal
+from lightning_sgd._lightning.signals import after_signal_registration, requeue_signal
 from lightning_sgd._system import loader_workers
+from lightning_sgd.strategies._stopping.signal_notes import SignalNotes
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
@@ -28,12 +29,28 @@ GRACE_SECONDS = 30
 
 
 class GracePeriod:
-    """Keeps the loader workers alive, and warns if a run that relies on a last checkpoint may not get one."""
+    """Keeps early signals and the loader workers, and warns if a run may not get its last checkpoint."""
 
     _contexts: tuple[tuple[ref[Any], Any], ...] = ()  # a reloaded loader must be freed
 
     def __init__(self) -> None:
         self._patches = Patches()
+        self._early_signals: SignalNotes | None = None
+
+    def note_early_signals(self, trainer: Trainer, *, is_shared: bool) -> None:
+        """Note the signals that come before the training, to which the ranks then react before its first batch."""
+
+        def install() -> None:
+            self._early_signals = SignalNotes(trainer, is_shared=is_shared)
+            # Without progress to save, Ctrl-C need not wait.
+            self._early_signals.install(with_interrupt=False)
+
+        after_signal_registration(trainer, self._patches, install)
+
+    def take_early_signals(self) -> SignalNotes | None:
+        """Hand over those notes; there are none in a finder's trial."""
+        signals, self._early_signals = self._early_signals, None
+        return signals
 
     def shield_workers(self, trainer: Trainer, iterable: object) -> None:
         """Let the workers of a loader, or of those that it wraps, outlive the signals to which the ranks react."""
@@ -80,6 +97,8 @@ class GracePeriod:
     def remove(self) -> None:
         """Restore the trainer and the loaders."""
         self._patches.remove()
+        if (signals := self.take_early_signals()) is not None:
+            signals.abandon()
         contexts, self._contexts = self._contexts, ()
         for reference, context in contexts:
             if (loader := reference()) is not None:

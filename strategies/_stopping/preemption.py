@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import signal
-import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
-from enum import IntEnum
-from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from lightning.pytorch import LightningModule
-from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
+from lightning.pytorch.utilities import rank_zero_warn
 
 from lightning_sgd._lightning.fetching import (
     after_fetches,
@@ -27,15 +23,14 @@ from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._lightning.signals import (
     SIGTERM_HOOK,
     mark_sigterm_received,
-    requeue_signal,
     sigterm_exception,
-    user_signal_handlers,
 )
 from lightning_sgd._run.log import announce
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.failures import ExchangeError, is_failed_exchange
 from lightning_sgd.strategies._comm.groups import retire_groups
 from lightning_sgd.strategies._stopping.failed_loaders import FailedLoaders
+from lightning_sgd.strategies._stopping.signal_notes import Note, SignalNotes
 from lightning_sgd.strategies._stopping.stop_agreement import END, STEP, Pace, StopAgreement
 
 if TYPE_CHECKING:
@@ -54,15 +49,6 @@ MAX_NAMED_RANKS = 3
 _Rewind = Callable[[], AbstractContextManager[None]]
 
 
-class Note(IntEnum):
-    """The signals and failures that a rank takes note of, as places in what the ranks exchange."""
-
-    TERMINATE = 0
-    INTERRUPT = 1
-    REQUEUE = 2
-    FAILED_LOADER = 3
-
-
 class SharedStop:
     """Agreement of all ranks on the batch after which they react to a signal.
 
@@ -78,6 +64,7 @@ class SharedStop:
         interval: Optimizer steps between two reports of progress; ``None`` for no reports, and 0 for no agreement.
         rewind: Returns to the start of the running validation.
         loaders: Supply this rank with batches if the signal has made its data loader fail.
+        signals: They may have been noted since before the training.
     """
 
     def __init__(
@@ -87,10 +74,12 @@ class SharedStop:
         interval: int | None,
         rewind: _Rewind,
         loaders: FailedLoaders,
+        signals: SignalNotes,
     ) -> None:
         self.trainer, self.exchange = trainer, exchange
         self.is_agreed = self._was_requeued = False
-        self._notes, self._rewind = [False] * len(Note), rewind
+        self._signals = signals
+        self._notes, self._rewind = signals.notes, rewind
         self._num_unstepped = 0  # batches since the last step
         self._loaders = loaders
         self._is_fetching = False
@@ -101,20 +90,7 @@ class SharedStop:
             before_validation_batches(trainer, self._patches, self._check_in_validation)
             after_fetches(trainer, self._patches, self._end_fetch)
             loaders.stop = self
-        self._replaced: dict[int, Any] = {}
-        # Python lets the main thread alone set handlers.
-        if threading.current_thread() is threading.main_thread():
-            self._replaced.update(self._replace_handlers())
-
-    def _replace_handlers(self) -> Iterator[tuple[int, Any]]:
-        yield signal.SIGTERM, signal.signal(signal.SIGTERM, self._on_terminate)
-        if self._agreement is None:
-            return
-        # A program may ignore Ctrl-C, or have a handler of its own.
-        if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-            yield signal.SIGINT, signal.signal(signal.SIGINT, self._on_interrupt)
-        if (requeue := requeue_signal(self.trainer)) is not None:
-            yield requeue, signal.signal(requeue, self._on_requeue)
+        signals.install(with_interrupt=True)
 
     @property
     def is_signalled(self) -> bool:
@@ -134,8 +110,7 @@ class SharedStop:
             self._agreement = None  # and with it its connection
             self._loaders.stop = None
         self._patches.remove()
-        while self._replaced:
-            signal.signal(*self._replaced.popitem())
+        self._signals.remove()
 
     def finish(self) -> None:
         """End a training, and tell all ranks of a SIGTERM that came too late for it; a collective.
@@ -231,9 +206,8 @@ class SharedStop:
         with resumable():
             if notes[Note.REQUEUE] and not self._was_requeued:
                 # Ranks that receive the signal later must not write a second checkpoint.
-                self._was_requeued, number = True, requeue_signal(self.trainer)
-                if number is not None and callable(handler := self._replaced.get(number)):
-                    handler(number, None)
+                self._was_requeued = True
+                self._signals.requeue()
             if notes[Note.TERMINATE]:
                 mark_sigterm_received(self.trainer)
                 self._announce_stop("A rank received SIGTERM", notes)
@@ -292,47 +266,6 @@ class SharedStop:
         if len(texts) > MAX_NAMED_RANKS:
             texts[MAX_NAMED_RANKS:] = [f"In all, the loaders of {len(texts)} ranks failed."]
         return " ".join(texts)
-
-    # Signal handlers.
-
-    def _take_note(self, note: Note) -> None:
-        self._notes[note] = True
-        # When a worker dies, torch's handler raises wherever the rank is. The loader raises too, when it is read.
-        number = getattr(signal, "SIGCHLD", None)
-        if (
-            number
-            and number not in self._replaced
-            and callable(handler := signal.getsignal(number))
-        ):
-            self._replaced[number] = signal.signal(number, partial(_call_quietly, handler))
-
-    def _on_terminate(self, number: int, frame: Any) -> None:
-        launcher = self.trainer.strategy.launcher
-        is_first = not self._notes[Note.TERMINATE]
-        self._take_note(Note.TERMINATE)
-        if is_first and launcher is not None:
-            launcher.kill(number)  # rank 0 started the others, which the scheduler may not know
-        if self._agreement is None:
-            mark_sigterm_received(self.trainer)
-        # Handlers that users set before the training; Lightning's own would communicate.
-        for handler in user_signal_handlers(self.trainer, self._replaced.get(signal.SIGTERM)):
-            handler(number, frame)
-
-    def _on_interrupt(self, number: int, frame: Any) -> None:
-        if self._notes[Note.INTERRUPT]:  # somebody does not want to wait, or a rank hangs
-            signal.default_int_handler(number, frame)
-        self._take_note(Note.INTERRUPT)
-        rank_zero_info(
-            "Ctrl-C: all ranks will stop after the same batch; press it again to stop at once."
-        )
-
-    def _on_requeue(self, number: int, frame: Any) -> None:
-        self._take_note(Note.REQUEUE)
-
-
-def _call_quietly(handler: Callable[[int, Any], object], number: int, frame: Any) -> None:
-    with suppress(RuntimeError):
-        handler(number, frame)
 
 
 def has_failed(module: LightningModule | None, stop: SharedStop | None) -> bool:

@@ -297,6 +297,21 @@ def test_the_users_handler_is_told_apart_from_lightnings():
     assert found == [own]
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="Lightning installs no handlers")
+def test_handlers_are_registered_between_setup_and_the_sanity_check(patches):
+    found = []
+
+    def read(*_):
+        found.append(signal.getsignal(signal.SIGTERM))
+
+    trainer = make_trainer(on_fit_start=read, on_sanity_check_start=read)
+    trainer.num_sanity_val_steps = trainer.limit_val_batches = 1
+    signals.after_signal_registration(trainer, patches, read)
+    trainer.fit(BoringModel())
+    before, registered, in_sanity_check = found
+    assert registered is in_sanity_check is not before
+
+
 def test_only_slurm_with_auto_requeue_has_a_requeue_signal():
     assert signals.requeue_signal(make_trainer()) is None
     for auto_requeue, expected in ((True, signal.SIGTERM), (False, None)):

@@ -14,7 +14,7 @@ from unittest.mock import patch
 import pytest
 import torch
 from lightning.pytorch import LightningModule
-from lightning.pytorch.callbacks import OnExceptionCheckpoint
+from lightning.pytorch.callbacks import LambdaCallback, OnExceptionCheckpoint
 from lightning.pytorch.plugins.environments import SLURMEnvironment
 from support.preempted_job import enter_slurm, fake_scontrol
 from support.rank_processes import run_as_torchrun
@@ -258,6 +258,36 @@ def a_requeued_job_stops(run):
     assert torch.load(run.folder / "hpc_ckpt_1.ckpt", weights_only=True)["global_step"] == 8
 
 
+def signal_in(hook, rank):
+    def send(running, *_):
+        if running.global_rank == rank:
+            signal.raise_signal(signal.SIGTERM)
+
+    return [LambdaCallback(**{hook: send})]
+
+
+def a_signal_in_the_sanity_check_stops_all_ranks(run):
+    early = {"callbacks": signal_in("on_sanity_check_start", 1), "num_sanity_val_steps": 2}
+    # The other rank trains until it hears of the signal, at most up to the first round.
+    assert run.stop((0, 0), DataLoader(run.clips), DataLoader(run.clips), **early)[1] <= 8
+
+
+def a_resumed_job_is_preempted_while_it_starts(run):
+    run.clips.length = 32
+    run.stop((3, 3), ResumableDataLoader(run.clips), failing=[])
+    early = signal_in("on_train_start", run.rank)
+    assert run.stop((0, 0), ResumableDataLoader(run.clips), callbacks=early) == ([], 3)
+    assert run.fit(Model(), [ResumableDataLoader(run.clips)], max_epochs=1) == list(range(3, 32))
+
+
+def a_run_without_training_shows_an_early_signal(run):
+    early = {"callbacks": signal_in("on_sanity_check_start", run.rank), "num_sanity_val_steps": 2}
+    before = signal.getsignal(signal.SIGTERM)
+    run.fit(Model(), [DataLoader(run.clips)] * 2, max_epochs=0, **early)
+    assert run.trainer.received_sigterm
+    assert signal.getsignal(signal.SIGTERM) is before
+
+
 def without_a_signal_the_error_is_raised(run):
     model = Model(lambda count: count == 3 and (torch.distributed.barrier(), run.fail()))
     with pytest.raises(OSError, match=r"^the decoder is gone$"):
@@ -280,6 +310,9 @@ SCENARIOS = [
     the_ranks_of_priority_sampling_keep_equal_draws,
     a_repeated_batch_is_not_scored,
     a_requeued_job_stops,
+    a_signal_in_the_sanity_check_stops_all_ranks,
+    a_resumed_job_is_preempted_while_it_starts,
+    a_run_without_training_shows_an_early_signal,
     without_a_signal_the_error_is_raised,  # last, since it aborts the process group
 ]
 
@@ -327,6 +360,34 @@ def test_a_single_rank_saves_too(tmp_path):
     with pytest.raises(SystemExit, match="143"):
         run.fit(Model(), ResumableDataLoader(clips, collate_fn=collate))
     assert torch.load(tmp_path / "on_exception.ckpt", weights_only=True)["global_step"] == 3
+
+
+class Direct(Model):
+    """Lightning's `global_step` stays 0."""
+
+    def setup(self, stage):
+        self.automatic_optimization = False
+
+    def training_step(self, batch):
+        self.manual_backward(super().training_step(batch))
+        self.optimizers(use_pl_optimizer=False).step()
+
+
+@pytest.mark.parametrize("module", [Model, Direct])
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_a_restart_replaces_the_checkpoint_only_after_a_step(tmp_path, module):
+    file = tmp_path / "on_exception.ckpt"
+
+    def fail_in(batch):
+        saving = {"callbacks": [OnExceptionCheckpoint(tmp_path)], "enable_checkpointing": True}
+        run = trainer(tmp_path, strategy=LocalSGDStrategy(), **saving)
+        with pytest.raises(ZeroDivisionError):
+            run.fit(module(lambda count: 1 / (batch - count)), DataLoader(Clips(tmp_path / "no")))
+        return file.read_bytes()
+
+    first = fail_in(3)
+    assert fail_in(1) == first
+    assert fail_in(2) != first
 
 
 class Uncopyable:

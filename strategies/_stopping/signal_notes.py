@@ -1,0 +1,121 @@
+"""Signal handlers that only take note. Lightning's communicate, on top of whatever collective is under way."""
+
+from __future__ import annotations
+
+import signal
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from enum import IntEnum
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from lightning.pytorch.utilities import rank_zero_info
+
+from lightning_sgd._lightning.signals import (
+    mark_sigterm_received,
+    requeue_signal,
+    user_signal_handlers,
+)
+
+if TYPE_CHECKING:
+    from lightning.pytorch import Trainer
+
+
+class Note(IntEnum):
+    """The signals and failures that a rank takes note of, as places in what the ranks exchange."""
+
+    TERMINATE = 0
+    INTERRUPT = 1
+    REQUEUE = 2
+    FAILED_LOADER = 3
+
+
+class SignalNotes:
+    """The signals that this rank has received.
+
+    Args:
+        is_shared: Whether the ranks will agree on when to react. Otherwise SIGTERM stops this rank alone.
+
+    Attributes:
+        notes: One for each :class:`Note`.
+    """
+
+    def __init__(self, trainer: Trainer, *, is_shared: bool) -> None:
+        self.notes = [False] * len(Note)
+        self._trainer = trainer
+        self._is_shared = is_shared
+        self._replaced: dict[int, Any] = {}
+
+    def install(self, *, with_interrupt: bool) -> None:
+        """Replace the handlers, unless they are these already."""
+        # Python lets the main thread alone set handlers.
+        if threading.current_thread() is not threading.main_thread():
+            return
+        self._replace(signal.SIGTERM, self._on_terminate)
+        if not self._is_shared:
+            return
+        # A program may ignore Ctrl-C, or have a handler of its own.
+        if with_interrupt and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+            self._replace(signal.SIGINT, self._on_interrupt)
+        if (requeue := requeue_signal(self._trainer)) is not None:
+            self._replace(requeue, self._on_requeue)
+
+    def remove(self) -> None:
+        """Restore the handlers."""
+        while self._replaced:
+            signal.signal(*self._replaced.popitem())
+
+    def abandon(self) -> None:
+        """End a run whose training never began, and let the program see a SIGTERM."""
+        self.remove()
+        if self.notes[Note.TERMINATE]:
+            mark_sigterm_received(self._trainer)
+
+    def requeue(self) -> None:
+        """Call the replaced handler of SLURM's signal, which saves a checkpoint; a collective."""
+        number = requeue_signal(self._trainer)
+        if number is not None and callable(handler := self._replaced.get(number)):
+            handler(number, None)
+
+    def _replace(self, number: int, handler: Callable[[int, Any], None]) -> None:
+        previous = signal.signal(number, handler)
+        if getattr(previous, "__self__", None) is not self:
+            self._replaced[number] = previous
+
+    def _take_note(self, note: Note) -> None:
+        self.notes[note] = True
+        # When a worker dies, torch's handler raises wherever the rank is. The loader raises too, when it is read.
+        number = getattr(signal, "SIGCHLD", None)
+        if number is None or number in self._replaced:
+            return
+        if callable(handler := signal.getsignal(number)):
+            self._replace(number, partial(_call_quietly, handler))
+
+    def _on_terminate(self, number: int, frame: Any) -> None:
+        launcher = self._trainer.strategy.launcher
+        is_first = not self.notes[Note.TERMINATE]
+        self._take_note(Note.TERMINATE)
+        if is_first and launcher is not None:
+            launcher.kill(number)  # rank 0 started the others, which the scheduler may not know
+        if not self._is_shared:
+            mark_sigterm_received(self._trainer)
+        # Handlers that users set before the training; Lightning's own would communicate.
+        for handler in user_signal_handlers(self._trainer, self._replaced.get(signal.SIGTERM)):
+            handler(number, frame)
+
+    def _on_interrupt(self, number: int, frame: Any) -> None:
+        if self.notes[Note.INTERRUPT]:  # somebody does not want to wait, or a rank hangs
+            signal.default_int_handler(number, frame)
+        self._take_note(Note.INTERRUPT)
+        rank_zero_info(
+            "Ctrl-C: all ranks will stop after the same batch; press it again to stop at once."
+        )
+
+    def _on_requeue(self, number: int, frame: Any) -> None:
+        self._take_note(Note.REQUEUE)
+
+
+def _call_quietly(handler: Callable[[int, Any], object], number: int, frame: Any) -> None:
+    with suppress(RuntimeError):
+        handler(number, frame)
