@@ -52,14 +52,14 @@ class SignalNotes:
         # Python lets the main thread alone set handlers.
         if threading.current_thread() is not threading.main_thread():
             return
-        self._replace(signal.SIGTERM, self._on_terminate)
+        self._set_handler(signal.SIGTERM, self._on_terminate)
         if not self._is_shared:
             return
         # A program may ignore Ctrl-C, or have a handler of its own.
         if with_interrupt and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-            self._replace(signal.SIGINT, self._on_interrupt)
+            self._set_handler(signal.SIGINT, self._on_interrupt)
         if (requeue := requeue_signal(self._trainer)) is not None:
-            self._replace(requeue, self._on_requeue)
+            self._set_handler(requeue, self._on_requeue)
 
     def remove(self) -> None:
         """Restore the handlers."""
@@ -78,7 +78,7 @@ class SignalNotes:
         if number is not None and callable(handler := self._replaced.get(number)):
             handler(number, None)
 
-    def _replace(self, number: int, handler: Callable[[int, Any], None]) -> None:
+    def _set_handler(self, number: int, handler: Callable[[int, Any], None]) -> None:
         previous = signal.signal(number, handler)
         if getattr(previous, "__self__", None) is not self:
             self._replaced[number] = previous
@@ -90,7 +90,7 @@ class SignalNotes:
         if number is None or number in self._replaced:
             return
         if callable(handler := signal.getsignal(number)):
-            self._replace(number, partial(_call_quietly, handler))
+            self._set_handler(number, partial(_call_quietly, handler))
 
     def _on_terminate(self, number: int, frame: Any) -> None:
         launcher = self._trainer.strategy.launcher
