@@ -38,12 +38,11 @@ class GracePeriod:
         self._early_signals: SignalNotes | None = None
 
     def note_early_signals(self, trainer: Trainer, *, is_shared: bool) -> None:
-        """Note the signals that come before the training, to which the ranks then react before its first batch."""
+        """Note a SIGTERM that comes before the training, to which the ranks react once that has begun."""
 
         def install() -> None:
             self._early_signals = SignalNotes(trainer, is_shared=is_shared)
-            # Without progress to save, Ctrl-C need not wait.
-            self._early_signals.install(with_interrupt=False)
+            self._early_signals.install_for_sigterm()
 
         after_signal_registration(trainer, self._patches, install)
 

@@ -90,7 +90,7 @@ class SharedStop:
             before_validation_batches(trainer, self._patches, self._check_in_validation)
             after_fetches(trainer, self._patches, self._end_fetch)
             loaders.stop = self
-        signals.install(with_interrupt=True)
+        signals.install()
 
     @property
     def is_signalled(self) -> bool:

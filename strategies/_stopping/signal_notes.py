@@ -47,16 +47,18 @@ class SignalNotes:
         self._is_shared = is_shared
         self._replaced: dict[int, Any] = {}
 
-    def install(self, *, with_interrupt: bool) -> None:
-        """Replace the handlers, unless they are these already."""
-        # Python lets the main thread alone set handlers.
-        if threading.current_thread() is not threading.main_thread():
-            return
-        self._set_handler(signal.SIGTERM, self._on_terminate)
-        if not self._is_shared:
+    def install_for_sigterm(self) -> None:
+        """Replace the handler of SIGTERM, unless that has been done."""
+        if _can_set_handlers() and signal.getsignal(signal.SIGTERM) != self._on_terminate:
+            self._set_handler(signal.SIGTERM, self._on_terminate)
+
+    def install(self) -> None:
+        """Replace the handlers of all signals to which the ranks react."""
+        self.install_for_sigterm()
+        if not (self._is_shared and _can_set_handlers()):
             return
         # A program may ignore Ctrl-C, or have a handler of its own.
-        if with_interrupt and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+        if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
             self._set_handler(signal.SIGINT, self._on_interrupt)
         if (requeue := requeue_signal(self._trainer)) is not None:
             self._set_handler(requeue, self._on_requeue)
@@ -79,9 +81,7 @@ class SignalNotes:
             handler(number, None)
 
     def _set_handler(self, number: int, handler: Callable[[int, Any], None]) -> None:
-        previous = signal.signal(number, handler)
-        if getattr(previous, "__self__", None) is not self:
-            self._replaced[number] = previous
+        self._replaced[number] = signal.signal(number, handler)
 
     def _take_note(self, note: Note) -> None:
         self.notes[note] = True
@@ -114,6 +114,10 @@ class SignalNotes:
 
     def _on_requeue(self, number: int, frame: Any) -> None:
         self._take_note(Note.REQUEUE)
+
+
+def _can_set_handlers() -> bool:
+    return threading.current_thread() is threading.main_thread()
 
 
 def _call_quietly(handler: Callable[[int, Any], object], number: int, frame: Any) -> None:
