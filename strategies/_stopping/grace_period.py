@@ -29,7 +29,7 @@ GRACE_SECONDS = 30
 
 
 class GracePeriod:
-    """Keeps early signals and the loader workers, and warns if a run may not get its last checkpoint."""
+    """Notes an early SIGTERM, keeps the loader workers alive, and warns if a run may not get its last checkpoint."""
 
     _contexts: tuple[tuple[ref[Any], Any], ...] = ()  # a reloaded loader must be freed
 
@@ -47,7 +47,7 @@ class GracePeriod:
         after_signal_registration(trainer, self._patches, install)
 
     def take_early_signals(self) -> SignalNotes | None:
-        """Hand over those notes; there are none in a finder's trial."""
+        """Return the notes of :meth:`note_early_signals`, only once; there are none in a finder's trial."""
         signals, self._early_signals = self._early_signals, None
         return signals
 

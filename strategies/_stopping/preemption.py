@@ -64,7 +64,7 @@ class SharedStop:
         interval: Optimizer steps between two reports of progress; ``None`` for no reports, and 0 for no agreement.
         rewind: Returns to the start of the running validation.
         loaders: Supply this rank with batches if the signal has made its data loader fail.
-        signals: They may have been noted since before the training.
+        signals: What this rank has received, which may include a SIGTERM from before the training.
     """
 
     def __init__(
@@ -79,7 +79,8 @@ class SharedStop:
         self.trainer, self.exchange = trainer, exchange
         self.is_agreed = self._was_requeued = False
         self._signals = signals
-        self._notes, self._rewind = signals.notes, rewind
+        self._notes = signals.notes
+        self._rewind = rewind
         self._num_unstepped = 0  # batches since the last step
         self._loaders = loaders
         self._is_fetching = False
