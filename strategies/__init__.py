@@ -1,9 +1,10 @@
 """Lightning strategies, one file or folder per method; the arithmetic is in ``functional``.
 
 Importing this package registers the names ``local_sgd``, ``local_sgd_int2``, ``one_shot_averaging``, ``gossip_pga``,
-``gossip_aga``, ``gossip``, ``overlap_local_sgd``, ``elastic_local_sgd``, ``hogwild``, ``sharded_step``, ``byzantine``
-and ``stochastic_sign``, each also with ``_fork``, ``_notebook`` (the same) and ``_spawn``, and the names of the classes
-in lower case, which is what the Trainer makes of ``--trainer.strategy=LocalSGDStrategy``.
+``gossip_pga_compensated``, ``gossip_aga``, ``gossip``, ``overlap_local_sgd``, ``overlap_local_sgd_int2``,
+``elastic_local_sgd``, ``hogwild``, ``sharded_step``, ``byzantine`` and ``stochastic_sign``, each also with ``_fork``,
+``_notebook`` (the same) and ``_spawn``, and the names of the classes in lower case, which is what the Trainer makes of
+``--trainer.strategy=LocalSGDStrategy``.
 """
 
 from typing import Any
@@ -64,10 +65,20 @@ _register("local_sgd_int2", LocalSGDStrategy, period=4, compression="int2", lr_c
 _register("one_shot_averaging", LocalSGDStrategy, period=None, average="tail")
 _register("gossip_pga", GossipPGAStrategy)
 _register("gossippgastrategy", GossipPGAStrategy)
+_register("gossip_pga_compensated", GossipPGAStrategy, lr_compensation=True)
 _register("gossip_aga", GossipPGAStrategy, adaptive=True, period=4)
 _register("gossip", GossipPGAStrategy, period=None)
 _register("overlap_local_sgd", OverlapLocalSGDStrategy)
 _register("overlaplocalsgdstrategy", OverlapLocalSGDStrategy)
+_register(
+    "overlap_local_sgd_int2",
+    OverlapLocalSGDStrategy,
+    outer_optimizer="delayed_average",
+    period=4,
+    fragments=4,
+    compression="int2",
+    lr_compensation=True,
+)
 _register("elastic_local_sgd", ElasticLocalSGDStrategy)
 _register("elasticlocalsgdstrategy", ElasticLocalSGDStrategy)
 _register("hogwild", HogwildStrategy)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Set
+from contextlib import ExitStack
 from datetime import timedelta
 from typing import Any, ClassVar, Literal, TypeAlias
 
@@ -21,6 +22,7 @@ from lightning_sgd.functional.distributed.gossip_pga import (
 )
 from lightning_sgd.functional.distributed.mixing import Mixing
 from lightning_sgd.functional.distributed.topologies import NAMED, Topology
+from lightning_sgd.strategies._averaging.displacement import SampledDisplacement
 from lightning_sgd.strategies._averaging.mean_model import BufferPolicy, OptimizerStatePolicy
 from lightning_sgd.strategies._averaging.parameter_averaging import (
     InitialWeights,
@@ -30,6 +32,7 @@ from lightning_sgd.strategies._averaging.parameter_averaging import (
 from lightning_sgd.strategies._comm.collectives import Purpose
 from lightning_sgd.strategies._comm.finite_means import FiniteMeans
 from lightning_sgd.strategies._comm.in_flight import PendingSendRecv
+from lightning_sgd.strategies._core.step import Phase
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters, copy_matching_
 from lightning_sgd.strategies._weights.replica_layout import RanksPerReplica
 
@@ -73,6 +76,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
     ``comm/bytes_per_step``            bytes sent per step
     ``comm/messages_per_step``         messages sent to other ranks per step
     ``comm/blocked_seconds_per_step``  seconds spent waiting for communication per step
+    ``comm/lr_factor``                 measured factor of ``lr_compensation``, the largest of all optimizers
     ``gossip/consensus_distance``      distance of this rank's model from the mean at the last global average
     ``gossip/period``                  period until the next global average, with ``adaptive``
     =================================  ======================================================================
@@ -110,6 +114,9 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         drift_correction: For data that differs between ranks: add to each gradient the difference between the mean
             gradient of all ranks and of this rank in the last period (control variates, as in SCAFFOLD). It is
             exchanged in int4, and takes 8 bytes of memory per parameter.
+        lr_compensation: Keep a learning rate that was tuned for DDP: lengthen the steps of an optimizer that normalizes
+            them, such as Adam, by as much as averaging shortens them, at most √n times for n replicas. Schedulers,
+            loggers and decoupled weight decay are not affected. It needs a ``period``.
 
     Raises:
         ValueError: If an argument is out of range; at the start of training, if the graph does not exist for the number
@@ -132,6 +139,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         "comm/bytes_per_step",
         "comm/messages_per_step",
         "comm/blocked_seconds_per_step",
+        "comm/lr_factor",
         "gossip/consensus_distance",
         "gossip/period",
     )
@@ -157,6 +165,8 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         ranks_per_replica: RanksPerReplica = 1,
         save_distributed_checkpoint: bool = False,
         drift_correction: bool = False,
+        *,
+        lr_compensation: bool = False,
     ) -> None:
         super().__init__(
             buffers=buffers,
@@ -170,6 +180,10 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         )
         self._set_checkpoint_format(save_distributed_checkpoint)
         self._set_drift_correction(drift_correction, period)
+        self._set_lr_compensation(lr_compensation, has_outer=False)
+        remedy = "The factor is measured at global averages. Set a period, such as 6."
+        is_possible = period is not None or not lr_compensation
+        expect(is_possible, "lr_compensation", "false without a period", lr_compensation, remedy)
         expect_one_of(order, MixingOrder, "order")
         expect_one_of(wire_dtype, WireType, "wire_dtype")
         known = isinstance(topology, Topology) or topology in NAMED
@@ -206,6 +220,14 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         drift = ", with drift correction" if self.drift_correction else ""
         return f"averaged {often}, else mixed over {self.topology}{when}{beta}{drift}"
 
+    def _remedy_for_short_steps(self) -> str:
+        if self.period is None:
+            return "set a `period` and `lr_compensation=True`, as `gossip_pga_compensated` does"
+        return "pass `lr_compensation=True`, as `gossip_pga_compensated` does"
+
+    def _warn_of_long_period(self) -> None:
+        """Say nothing: the limit is that of replicas that do not mix between their averages."""
+
     def setup(self, trainer: Trainer) -> None:
         """Create the mixing matrices, or raise if the graph does not exist for this number of replicas."""
         self.mixing = self.topology.on(self.num_replicas)
@@ -229,6 +251,23 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
                 self._periods.append(self._adaptive_period())
                 like = replica.flat.buffers or [torch.empty(0, device=self.root_device)]
                 replica.extra_tensors = [like[0].new_zeros(1)]
+            if self._is_compensating:
+                replica.on_change.append(self._restrict_measurement)
+        if self._is_compensating:
+            self._phases.join(Phase.UPDATE, self._begin_measurement)
+
+    def _begin_measurement(self, replica: OptimizerParameters) -> None:
+        meter = self._rounds.meter_of(replica)
+        if meter.displacement is None and replica.is_shared:
+            meter.begin_round(replica.tensors)
+
+    def _restrict_measurement(self, replica: OptimizerParameters, before: list[Tensor]) -> None:
+        meter = self._rounds.meter_of(replica)
+        # Equal replicas begin anew with the next update. A checkpoint can name only the optimizer's parameters.
+        if replica.is_shared or not set(replica.listed).issuperset(before):
+            meter.displacement = None
+        elif meter.displacement is not None:
+            meter.displacement.restrict(set(replica.tensors))
 
     def uses_earlier_weights(self, replica: OptimizerParameters) -> bool:
         """Tell whether messages of the last step or drift corrections are pending."""
@@ -240,21 +279,33 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
             return
         if self.adaptive and replica.loss is not None:
             self._losses[replica.index].update(replica.loss)
+        is_due = self._is_due(replica, replica.num_since)
+        meter = self._rounds.meter_of(replica) if self._is_compensating else None
+        if meter is not None and is_due:
+            meter.start(replica.num_steps)
+        with ExitStack() as measurements:
+            for each in self._rounds.meters:  # optimizers may share parameters
+                measurements.enter_context(each.mixing())
+            self._combine(replica, is_global=is_due)
+        if meter is not None and is_due:
+            meter.end_round(replica.tensors)
+        # Equal models need not be mixed, nor models that are averaged after the next step.
+        is_useful = not replica.is_shared and not self._is_due(replica, replica.num_since + 1)
+        if self.in_background and is_useful:
+            self._mixers[replica.index].send()
+
+    def _combine(self, replica: OptimizerParameters, *, is_global: bool) -> None:
         mixer = self._mixers[replica.index]
         # Two changes on their way to one parameter would close the same gap twice, which diverges.
         for other in self._mixers:
             if self.in_background and other is not mixer:
                 other.apply_to(set(replica.tensors))
-        if self._is_due(replica, replica.num_since):
+        if is_global:
             self._average(replica)
         elif self.in_background:
             mixer.apply()
         else:
             mixer.mix()
-        # Equal models need not be mixed, nor models that are averaged after the next step.
-        is_useful = not replica.is_shared and not self._is_due(replica, replica.num_since + 1)
-        if self.in_background and is_useful:
-            mixer.send()
 
     def _is_due(self, replica: OptimizerParameters, num_since: int) -> bool:
         period = self._periods[replica.index].value if self.adaptive else self.period
@@ -293,23 +344,38 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
             mixer.receive()
 
     def own_metrics(self) -> dict[str, float]:
-        """Return the distance from the mean at the last global average, and the adaptive period."""
+        """Return the distance from the mean at the last global average, the adaptive period, and the factor."""
         metrics = self._distance_metric("gossip/consensus_distance", self._moved.values())
         if self._periods:
             metrics["gossip/period"] = float(self._periods[0].value)
-        return metrics
+        return metrics | self._compensation_metrics()
+
+    def shared_state(self) -> dict[str, Any]:
+        """Return the factors on the learning rates."""
+        return self._rounds.shared_state(None)
+
+    def load_shared_state(self, state: dict[str, Any]) -> None:
+        """Restore the factors on the learning rates."""
+        self._rounds.load_shared_state(state, None)
 
     def own_state(self) -> dict[str, Any]:
-        """Return rounds with received messages, adaptive periods, losses and control variates."""
+        """Return rounds with received messages, adaptive periods, losses, control variates and measurements."""
         if not self.has_failed_rank:
             for mixer in self._mixers:
                 mixer.receive()
-        return {
+        state = {
             "mixers": [mixer.state_dict() for mixer in self._mixers],
             "periods": [period.state_dict() for period in self._periods],
             "losses": [loss.value for loss in self._losses],
             **self._rounds.own_state(),
         }
+        if self._is_compensating:
+            state["lr_samples"] = [self._saved_displacement(replica) for replica in self.replicas]
+        return state
+
+    def _saved_displacement(self, replica: OptimizerParameters) -> dict[str, Any] | None:
+        displacement = self._rounds.meter_of(replica).displacement
+        return None if displacement is None else displacement.state_dict(replica.listed)
 
     def load_own_state(self, state: dict[str, Any]) -> None:
         """Restore :meth:`own_state`."""
@@ -320,6 +386,10 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
             period.load_state_dict(saved)
         for loss, value in zip(self._losses, state["losses"], strict=True):
             loss.value = value
+        samples = state.get("lr_samples", ())
+        for replica, meter, saved in zip(self.replicas, self._rounds.meters, samples, strict=False):
+            if saved is not None:
+                meter.displacement = SampledDisplacement.restore(saved, replica.listed)
 
     def _adaptive_period(self) -> AdaptivePeriod:
         assert self.period is not None

@@ -191,6 +191,13 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         acts = self.make_outer is not None or self.average_of == "tail"
         return self.describe() if acts else ""
 
+    def _remedy_for_short_steps(self) -> str:
+        if self.make_outer is not None:
+            return "replace `outer_optimizer` by `lr_compensation=True`"
+        if self.period is None:
+            return "average periodically with `lr_compensation=True`, as `local_sgd_int2` does"
+        return "pass `lr_compensation=True`, as `local_sgd_int2` does"
+
     def first_effect(self, trainer: Trainer) -> tuple[float, str]:
         """Return the step at which the first round ends, and the argument that controls it."""
         is_idle = self._peers is None and self.make_outer is None
@@ -253,8 +260,10 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         # With a period of one, the next optimizer must find equal weights, as under DDP.
         if is_plain and (replica.num_since == 1 or not self._rounds.has_joint(replica)):
             meter = self._rounds[replica.index].meter
-            with meter.averaging(replica.tensors if self._peers else []):
+            meter.start(replica.num_steps)
+            with meter.mixing():
                 self.average(replica)  # which subclasses may override
+            meter.end_round(replica.tensors if self._peers else [])
         else:
             self._skip_average()
             self._rounds.synchronize(replica, fragment)

@@ -47,10 +47,11 @@ from lightning_sgd.functional.noise.spikes import NormHistory
 from lightning_sgd.functional.robust.rejections import DEVIATIONS, RejectionTally
 from lightning_sgd.strategies import (
     ElasticLocalSGDStrategy,
+    GossipPGAStrategy,
     LocalSGDStrategy,
     OverlapLocalSGDStrategy,
 )
-from lightning_sgd.strategies._averaging.compensation import ScaledStep
+from lightning_sgd.strategies._averaging.compensation import ScaledStep, ShorteningMeter
 from lightning_sgd.strategies._averaging.parameter_averaging import (
     ParameterAveragingStrategy,
     longest_period,
@@ -176,6 +177,7 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "_resumed_from": None,
     },
     Evaluation: {"_validation": None},
+    GossipPGAStrategy: {"lr_compensation": False},
     GracePeriod: {"_early_signals": None, "_patches": lambda _: Patches()},
     LocalSGDStrategy: {"lr_compensation": False, "_longest_period": _longest_period},
     OptimizerParameters: {"stepped_by": SteppedBy.NOBODY},
@@ -205,9 +207,11 @@ DEFAULTS: dict[type, dict[str, Default]] = {
     Rounds: {
         "has_origin": lambda old: any(each.origin is not None for each in old),
         "has_state": lambda old: old.has_origin or bool(old.corrections),
+        "_bare_meters": lambda _: [],
     },
     Sampler: {"addresses": None},
     ScaledStep: {"_lrs": lambda _: {}},
+    ShorteningMeter: {"displacement": None},
     TrafficLog: {"payload": lambda _: Payload(nn.Module())},
     UnwrappedStrategy: {
         "_base_class": lambda old: matching(old.accelerator, DDPStrategy),

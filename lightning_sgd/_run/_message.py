@@ -89,10 +89,14 @@ def is_verbose() -> bool:
 
 
 def terminal_lines(name: str, message: str, is_start: bool = False) -> list[str]:
-    """Lay out the printed parts. A start message is cut to one line; a finding never loses a word."""
+    """Lay out the printed parts. A start message is cut to one line, above its advice; a finding never loses a word."""
     pasted = [f"  {part.printed}" for part in _parts_of(message) if part.is_verbatim]
     parts = list(takewhile(lambda part: not part.is_verbatim, _parts_of(message)))
     first = next((part for part in parts if part.is_action), None)
+    advice = []
+    if is_start and first is not None:
+        advice = _wrap([" ", *first.printed.split()])
+        first = None
     words = "".join(x.printed for x in parts if not x.is_action or x is first).split()
     lines = _wrap([f"{name}:", *words]) if words else []
     if is_start and len(lines) > 1:
@@ -101,7 +105,7 @@ def terminal_lines(name: str, message: str, is_start: bool = False) -> list[str]
         ends = (place for place, word in enumerate(words, start=1) if word.endswith("."))
         splits = (_wrap([f"{name}:", *words[:end]]) + _wrap([" ", *words[end:]]) for end in ends)
         lines = next((split for split in splits if len(split) == 2), lines)
-    return [line.replace(_PATH_SPACE, " ") for line in lines] + pasted
+    return [line.replace(_PATH_SPACE, " ") for line in lines + advice] + pasted
 
 
 def _wrap(words: list[str], width: int = WIDTH) -> list[str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from copy import deepcopy
 from enum import Enum, auto
 from functools import partial
@@ -22,6 +22,7 @@ from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors.devices import to_host
 from lightning_sgd.functional.distributed.lr_compensation import products, sample, shortening
 from lightning_sgd.optimizers._overrides import override, restore
+from lightning_sgd.strategies._averaging.displacement import SampledDisplacement
 
 WEIGHT = 0.1
 """Of a new ratio in the moving average."""
@@ -47,6 +48,7 @@ class ShorteningMeter:
     Attributes:
         factor: The moving average of the ratio, which is the same on all ranks.
         sums: This rank's argument of ``shortening``, since it was last sent.
+        displacement: Of the present round, if that has no origin and is measured.
     """
 
     def __init__(self, start_sums: StartSums | None) -> None:
@@ -62,7 +64,7 @@ class ShorteningMeter:
     def discard(self) -> None:
         """Drop what this rank has measured and not sent."""
         self.sums: list[Tensor | float] = [0.0, 0.0]
-        self.last_mean: list[tuple[torch.dtype, Tensor]] | None = None
+        self.displacement: SampledDisplacement | None = None
 
     def read(self) -> list[float]:
         """Copy the sums to the host."""
@@ -95,35 +97,35 @@ class ShorteningMeter:
     ) -> Iterator[None]:
         """Measure a block that moves the origin to the mean of the replicas' own weights, and update the factor."""
         self.wait()
-        with self._measuring(params, own, origin, sample(origin, params)):
-            yield
-        self.factor = self.next_factor
-
-    @contextmanager
-    def averaging(self, params: Sequence[Tensor]) -> Iterator[None]:
-        """Measure a block that averages parameters without an origin, from a sample of the previous mean."""
-        begin, self.last_mean = self.last_mean, None
-        with nullcontext() if begin is None else self._measuring(params, params, params, begin):
-            yield
-        self._num_rounds += 1
-        if self.is_measuring:
-            self.last_mean = sample(params, params)
-
-    @contextmanager
-    def _measuring(
-        self,
-        params: Sequence[Tensor],
-        own: Sequence[Tensor],
-        shared: Sequence[Tensor],
-        begins: list[tuple[torch.dtype, Tensor]],
-    ) -> Iterator[None]:
+        begins = sample(origin, params)
         ends = sample(own, params)
         yield
-        means = sample(shared, params)
+        means = sample(origin, params)
         for (dtype, begin), (_, end), (_, mean) in zip(begins, ends, means, strict=True):
             moved = end - begin.to(dtype)  # the parameters began rounded
-            pairs = zip(products(moved, mean - begin), self.sums, strict=True)
-            self.sums = [x + (old.to(x) if isinstance(old, Tensor) else old) for x, old in pairs]
+            self._add(products(moved, mean - begin))
+        self.factor = self.next_factor
+
+    def begin_round(self, params: Sequence[Tensor]) -> None:
+        """Begin a round without an origin, at parameters that are equal on all replicas."""
+        self.displacement = SampledDisplacement(params) if self.is_measuring else None
+
+    def mixing(self) -> AbstractContextManager[None]:
+        """Leave out of this rank's displacement what a block adds from other replicas."""
+        return nullcontext() if self.displacement is None else self.displacement.mixing()
+
+    def end_round(self, params: Sequence[Tensor]) -> None:
+        """Measure such a round after its global average, update the factor, and begin the next."""
+        self.wait()
+        if self.displacement is not None:
+            for each in self.displacement.products():
+                self._add(each)
+        self.factor = self.next_factor
+        self.begin_round(params)
+
+    def _add(self, terms: Tensor) -> None:
+        pairs = zip(terms, self.sums, strict=True)
+        self.sums = [x + (old.to(x) if isinstance(old, Tensor) else old) for x, old in pairs]
 
 
 class Kind(Enum):
@@ -146,12 +148,18 @@ class ProbeError(Exception):
     """An optimizer cannot be probed, or its step cannot be scaled."""
 
 
-def probe(optimizer: Optimizer) -> list[Kind]:
-    """Return the kind of step of each parameter group; the optimizer and the random generators stay as they are."""
-    for inner in vars(optimizer).values():  # of a wrapper such as Lookahead
+def innermost(optimizer: Optimizer) -> Optimizer:
+    """Return the optimizer whose parameter groups a wrapper such as Lookahead shares, or else the given one."""
+    for inner in vars(optimizer).values():
         is_other = isinstance(inner, Optimizer) and inner is not optimizer
         if is_other and inner.param_groups is optimizer.param_groups:
             optimizer = inner
+    return optimizer
+
+
+def probe(optimizer: Optimizer) -> list[Kind]:
+    """Return the kind of step of each parameter group; the optimizer and the random generators stay as they are."""
+    optimizer = innermost(optimizer)
     variants: list[dict[str, float]] = [{}, {"scale": 10}, {"factor": 2}, {"decay": DECAY}]
     # A constructor may take anything, such as a model. It runs only if the step needs it, as Adagrad's does.
     # Some fused optimizers run only on the device of the parameters.
@@ -220,9 +228,12 @@ def _last_steps(
             group["lr"] = group["lr"] * factor  # in the closure, as in training
         return torch.ones(())
 
+    take_step: Any = twin.step
+    if getattr(take_step, "hooked", False):  # torch's wrapper would run the user's global hooks
+        take_step = partial(take_step.__wrapped__, twin)
     for step in range(1, NUM_STEPS + 1):
         before = [param.detach().clone() for param in params]
-        twin.step(partial(closure, step))
+        take_step(partial(closure, step))
     if any(group["lr"] != LR * factor for group in twin.param_groups):
         raise ValueError("The optimizer sets its own learning rate.")
     return [(param.detach() - old).cpu() for param, old in zip(params, before, strict=True)]
@@ -268,24 +279,23 @@ class ScaledStep:
         self._kinds: list[Kind] = []
         self._lrs: dict[tuple[int, torch.device], Tensor] = {}
 
-    def kinds(self, *, warns: bool = True) -> list[Kind]:
+    def kinds(self) -> list[Kind]:
         """Return the kind of step of each parameter group, probed whenever their number has changed."""
         if len(self._kinds) != (num_groups := len(self.optimizer.param_groups)):
             try:
                 self._kinds = probe(self.optimizer)
             except ProbeError as error:
                 self._kinds = [Kind.PROPORTIONAL] * num_groups
-                if warns:
-                    warn_no_effect(
-                        f"`lr_compensation` has no effect on {type(self.optimizer).__name__}, because {error}. "
-                        "Without the compensation, an optimizer that normalizes its step as Adam does needs a higher "
-                        "learning rate, by up to the square root of the number of replicas."
-                    )
+                warn_no_effect(
+                    f"`lr_compensation` has no effect on {type(self.optimizer).__name__}, because {error}. "
+                    "Without the compensation, an optimizer that normalizes its step as Adam does needs a higher "
+                    "learning rate, by up to the square root of the number of replicas."
+                )
         return self._kinds
 
-    def normalizes(self, *, warns: bool = True) -> bool:
+    def normalizes(self) -> bool:
         """Tell whether any parameter group normalizes its step."""
-        return any(kind != Kind.PROPORTIONAL for kind in self.kinds(warns=warns))
+        return any(kind != Kind.PROPORTIONAL for kind in self.kinds())
 
     def describe(self) -> str:
         """Say what the probe has decided."""

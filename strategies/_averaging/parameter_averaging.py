@@ -32,12 +32,19 @@ from lightning_sgd.functional.distributed.outer_optimizer import (
     OuterOptimizerName,
     describe_outer_step,
     due_fragments,
+    may_lengthen_steps,
     read_outer_optimizer,
 )
 from lightning_sgd.functional.distributed.quantization import Compression
 from lightning_sgd.functional.distributed.traffic import PeakBytes
 from lightning_sgd.strategies._averaging.compensation import ScaledStep
 from lightning_sgd.strategies._averaging.drift_correction import UserClipping
+from lightning_sgd.strategies._averaging.lr_advice import (
+    RAISE_IT,
+    Steps,
+    advise_of_short_steps,
+    classify,
+)
 from lightning_sgd.strategies._averaging.mean_model import (
     BufferPolicy,
     MeanModel,
@@ -300,14 +307,8 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
 
     def on_train_start(self) -> None:
         """Say if the period is too long or a further ``fit`` starts the method anew, and write the start message."""
-        if self._compensates and (count := self.num_replicas) > MIN_REPLICAS:
-            period, (advised, longest) = self.schedule.period(sys.maxsize), advised_periods(count)
-            if period and period > longest:
-                rank_zero_warn(
-                    f"A period of {period} is long for {count} replicas: our study ends at a product of {MAX_PRODUCT}, "
-                    f"and the loss grew with the period. Pass `period={advised}` to {type(self).__name__}, or "
-                    "form fewer replicas, as with `ranks_per_replica='node'`."
-                )
+        if self._compensates and self.num_replicas > MIN_REPLICAS:
+            self._warn_of_long_period()
         trainer, has_outer = self._trainer, self.make_outer is not None
         if (
             has_outer
@@ -320,6 +321,17 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
                 "`ckpt_path` to resume exactly."
             )
         super().on_train_start()
+
+    def _warn_of_long_period(self) -> None:
+        count = self.num_replicas
+        period = self.schedule.period(sys.maxsize)
+        advised, longest = advised_periods(count)
+        if period and period > longest:
+            rank_zero_warn(
+                f"A period of {period} is long for {count} replicas: our study ends at a product of {MAX_PRODUCT}, "
+                f"and the loss grew with the period. Pass `period={advised}` to {type(self).__name__}, or "
+                "form fewer replicas, as with `ranks_per_replica='node'`."
+            )
 
     @property
     def _overwrites_weights(self) -> bool:
@@ -467,6 +479,17 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         # First, because a long start message is cut.
         return self._describe_compensation() + super()._introduction()
 
+    def _remedy_for_short_steps(self) -> str:
+        """Say how to keep DDP's learning rate, to continue "To compensate, …"."""
+        return RAISE_IT
+
+    def _opening_advice(self) -> str:
+        if self._compensates or self.num_replicas == 1 or not self.is_global_zero:
+            return ""
+        if self.make_outer is not None and may_lengthen_steps(self.make_outer):
+            return ""
+        return advise_of_short_steps(self.optimizers, self._remedy_for_short_steps())
+
     def _compensation_metrics(self) -> dict[str, float]:
         if not self._is_compensating:
             return {}
@@ -477,10 +500,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         """Give the factor for the closing message, if the compensation is off and would have mattered."""
         for each in () if self._compensates or not self.is_global_zero else self._rounds:
             factor = shortening(each.meter.read(), self.num_replicas)
-            step = self._scaled_steps[each.replica]
-            # Nobody has asked to run a foreign optimizer, which may communicate or have other side effects.
-            is_safe = type(step.optimizer).__module__.startswith(("torch.optim.", "lightning_sgd."))
-            if factor and factor >= 1.2 and is_safe and step.normalizes(warns=False):
+            if factor and factor >= 1.2 and classify(each.replica.optimizer) is Steps.NORMALIZED:
                 found = f" Averaging shortened the steps by about {factor:.1f}×"
                 return action(f"{found}: with DDP's learning rate, try `lr_compensation=True`.")
         return ""

@@ -138,14 +138,16 @@ class Round:
     def follow(self, tensors: list[Tensor]) -> None:
         """Average other parameters from now on; origin and error feedback follow them in :meth:`begin_step`."""
         self.wait()
-        self.tensors, self.meter.last_mean = tensors, None
+        self.tensors = tensors
+        self.meter.displacement = None
         if self._check is not None:
             self._check.follow(tensors)
 
     def restart(self, reloaded: Set[Tensor], may_differ: bool) -> None:
         """Begin anew at the present values of some parameters."""
         self.wait()
-        tensors, self.meter.last_mean = self.tensors, None
+        tensors = self.tensors
+        self.meter.displacement = None
         kept = [tensor for tensor in tensors if tensor not in reloaded]
         if self.origin is None or not self.origin.weights or len(kept) == len(tensors):
             return
@@ -303,6 +305,9 @@ class Rounds:
                 self._joint.tensors = []
             for replica in replicas:
                 replica.on_change.append(self._assign)
+        self._bare_meters: list[ShorteningMeter] = []  # of a method that averages by itself
+        if kind is None and settings.start_sums:
+            self._bare_meters = [ShorteningMeter(settings.start_sums) for _ in replicas]
         self.corrections = [
             DriftCorrection(peers, replica)
             for replica in replicas
@@ -334,8 +339,15 @@ class Rounds:
         """Tell whether the joint round has some of an optimizer's parameters."""
         return len(self._own[replica.index].tensors) < len(replica.tensors)
 
+    @property
+    def meters(self) -> list[ShorteningMeter]:
+        """Those of all rounds; without rounds, one for each optimizer if its learning rate is compensated."""
+        return self._bare_meters or [each.meter for each in self]
+
     def meter_of(self, replica: OptimizerParameters) -> ShorteningMeter:
         """Return the meter of an optimizer's own round, or of the joint one if that has all of its parameters."""
+        if self._bare_meters:
+            return self._bare_meters[replica.index]
         own = self._own[replica.index]
         return (own if own.tensors else self._joint or own).meter
 
@@ -422,7 +434,7 @@ class Rounds:
         """Return the factors on the learning rates, and under a key, if any, the origins and outer optimizers."""
         state: dict[str, Any] = {} if key is None else {key: [each.state_dict() for each in self]}
         if self.settings.start_sums:
-            state["lr_factors"] = [[each.meter.factor, each.meter.next_factor] for each in self]
+            state["lr_factors"] = [[meter.factor, meter.next_factor] for meter in self.meters]
         return state | ({"has_joint_round": True} if self._joint in list(self) else {})
 
     def load_shared_state(self, state: Mapping[str, Any], key: str | None) -> None:
@@ -430,8 +442,8 @@ class Rounds:
         self._is_split = state.get("has_joint_round", False)
         self._assign()
         factors = iter(state.get("lr_factors", ()))
-        for each in self:
-            each.meter.reset(*next(factors, ()))
+        for meter in self.meters:
+            meter.reset(*next(factors, ()))
         for each, saved in zip(self, state.get(key or "", []), strict=False):
             if not each.load_state_dict(saved):
                 rank_zero_warn(
@@ -450,7 +462,7 @@ class Rounds:
             if FORMATS[self.settings.compression].is_rotated:
                 state["is_rotated"] = True
         if self.settings.start_sums:
-            state["lr_sums"] = [each.meter.read() for each in self]
+            state["lr_sums"] = [meter.read() for meter in self.meters]
         if self.corrections:
             state["drift_correction"] = [each.state_dict() for each in self.corrections]
         return state
@@ -469,10 +481,11 @@ class Rounds:
                 errors.residuals = {
                     k: x.clone() if is_same else rotate(x) for k, x in residuals.items()
                 }
-        for each, (own, with_mean, *old) in zip(self, state.get("lr_sums", ()), strict=False):
+        sums = state.get("lr_sums", ())
+        for meter, (own, with_mean, *old) in zip(self.meters, sums, strict=False):
             # The quantizers of 0.5.0 were biased, and it measured their gain.
             gain = min(max(old[1] / old[0], 0.5), 1.0) if old and old[0] else 1.0
-            each.meter.sums = [gain**2 * own, with_mean]
+            meter.sums = [gain**2 * own, with_mean]
         saved = state.get("drift_correction", [{}] * len(self.corrections))
         for correction, variates in zip(self.corrections, saved, strict=False):
             correction.load_state_dict(variates)

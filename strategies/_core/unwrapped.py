@@ -341,7 +341,8 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
         if self.traffic is not None:
             self.step_clock = self._traffic_log.start()
             step.join(Phase.END, self._traffic_log.after_step)
-        announce(self._trainer, type(self).__name__, "start", self._introduction() + ".")
+        message = self._introduction() + "." + self._opening_advice()
+        announce(self._trainer, type(self).__name__, "start", message)
 
     def _repeat_initial_weights(self, *_: object) -> bool:
         """Apply ``initial_weights`` to parameters that hooks or the first forward pass have initialized anew."""
@@ -631,6 +632,9 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
 
     def _introduction(self) -> str:
         return self._traffic_log.introduction()
+
+    def _opening_advice(self) -> str:
+        return ""
 
     def _conclusion(self) -> str:
         return self._traffic_log.conclusion()

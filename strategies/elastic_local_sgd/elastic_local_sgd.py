@@ -328,6 +328,11 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         guard_model_checkpoints(self._patches, trainer, self._may_save)
         super().on_train_start()
 
+    def _remedy_for_short_steps(self) -> str:
+        if self.make_outer is not None:
+            return "replace `outer_optimizer` by `lr_compensation=True` on all replicas"
+        return "pass `lr_compensation=True` on all replicas"
+
     def _introduction(self) -> str:
         ranks = "" if self.world_size == 1 else f" with {self.world_size} ranks"
         size = format_bytes(self.replicas[0].num_bytes)

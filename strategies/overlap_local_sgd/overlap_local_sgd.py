@@ -61,7 +61,9 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
     delays no other rank. A persistent straggler still sets the pace.
 
     The effective learning rate is only (1 − α)/(1 − αβ) of the optimizer's, 0.69 by default: raise the latter, or
-    set ``lr_compensation``. On one rank nothing is exchanged and nothing is pulled.
+    set ``lr_compensation``. Averaging shortens the steps of an optimizer such as Adam further, which is compensated
+    only with ``delayed_average``, as in ``strategy="overlap_local_sgd_int2"``. On one rank nothing is exchanged and
+    nothing is pulled.
 
     An ``outer_optimizer`` replaces the anchor and the pullback. Its gradient is :math:`z - \bar x`, for the shared
     weights z and the models :math:`x_i` at the start of the exchange. Each rank continues from its result plus the
@@ -129,7 +131,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
 
     Example:
         >>> from lightning.pytorch import Trainer
-        >>> strategy = OverlapLocalSGDStrategy(period=2, lr_compensation=True)
+        >>> strategy = OverlapLocalSGDStrategy(outer_optimizer="delayed_average", lr_compensation=True)
         >>> trainer = Trainer(strategy=strategy, accelerator="cpu", devices=2, logger=False)
 
     Reference:
@@ -245,6 +247,11 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
     def describe_alone(self) -> str:
         """Describe the outer optimizer, which also applies on a single rank."""
         return "" if self.make_outer is None else self.describe()
+
+    def _remedy_for_short_steps(self) -> str:
+        if self.outer_optimizer == "delayed_average":
+            return "pass `lr_compensation=True`, as `overlap_local_sgd_int2` does"
+        return "use `overlap_local_sgd_int2`, or `outer_optimizer='delayed_average'` with `lr_compensation=True`"
 
     def first_effect(self, trainer: Trainer) -> tuple[float, str]:
         """Return the step at which the first round ends, and the argument that controls it."""

@@ -47,9 +47,17 @@ def sample(values: Sequence[Tensor], params: Sequence[Tensor]) -> list[tuple[tor
     groups: dict[tuple[torch.dtype, torch.device], list[Tensor]] = {}
     for tensor, param in zip(values, params, strict=True):
         group = groups.setdefault((param.dtype.to_real(), tensor.device), [])
-        group.append(sample_elements(tensor, stride, first))
+        group.append(_select(tensor, stride, first))
         first = (first - tensor.numel()) % stride
     return [(dtype, torch.cat(x).to(accumulation_dtype(dtype))) for (dtype, _), x in groups.items()]
+
+
+def _select(tensor: Tensor, stride: int, first: int) -> Tensor:
+    """Return evenly spaced elements, without the copy that flattens a tensor in another memory format."""
+    if tensor.is_contiguous():
+        return sample_elements(tensor, stride, first)
+    length = tensor.numel()
+    return tensor.take(torch.arange(min(first, length), length, stride, device=tensor.device))
 
 
 def products(own: Tensor, other: Tensor) -> Tensor:

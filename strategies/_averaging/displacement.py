@@ -1,0 +1,75 @@
+"""What a rank's own steps move in a round that keeps no copy of the weights at which it began."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence, Set
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from lightning_sgd.functional.distributed.flat_buffers import elements
+from lightning_sgd.functional.distributed.lr_compensation import products, sample
+from lightning_sgd.strategies._weights.parameters import copy_all_, positions
+
+
+class SampledDisplacement:
+    """Follows sampled coordinates from one global average to the next.
+
+    Mixing and averaging preserve the mean of the replicas. The change of the weights over a whole round is therefore
+    the mean of what their own steps moved, and this rank's part is that change less what the exchanges added.
+
+    Args:
+        params: Parameters that are equal on all replicas now.
+    """
+
+    def __init__(self, params: Sequence[Tensor]) -> None:
+        self._params = list(params)
+        self._begin = self._sample(self._params)
+        self._mixed = [torch.zeros_like(x) for x in self._begin]
+
+    def _sample(self, values: Sequence[Tensor]) -> list[Tensor]:
+        return [x for _, x in sample(values, self._params)]
+
+    @contextmanager
+    def mixing(self) -> Iterator[None]:
+        """Attribute what a block changes to the exchange with other replicas."""
+        before = self._sample(self._params)
+        yield
+        for mixed, old, new in zip(self._mixed, before, self._sample(self._params), strict=True):
+            mixed.add_(new - old)
+
+    def restrict(self, kept: Set[Tensor]) -> None:
+        """Leave all other parameters out of the measurement, because they were frozen or reloaded."""
+        marks = []
+        for param in self._params:
+            local = elements(param)
+            mark = 0.0 if param in kept else math.nan  # which `products` skips
+            marks.append(local.new_full((), mark).expand_as(local))
+        for mixed, marked in zip(self._mixed, self._sample(marks), strict=True):
+            mixed.add_(marked)
+
+    def products(self) -> Iterator[Tensor]:
+        """After the global average, yield the products of this rank's displacement for each dtype and device."""
+        ends = self._sample(self._params)
+        for begin, mixed, end in zip(self._begin, self._mixed, ends, strict=True):
+            mean = end - begin
+            yield products(mean - mixed, mean)
+
+    def state_dict(self, listed: Sequence[Tensor]) -> dict[str, Any]:
+        """Return the samples, and the positions of their parameters among those of the optimizer."""
+        return {"positions": positions(self._params, listed), "samples": self._begin + self._mixed}
+
+    @classmethod
+    def restore(
+        cls, state: Mapping[str, Any], listed: Sequence[Tensor]
+    ) -> SampledDisplacement | None:
+        """Continue from :meth:`state_dict`; ``None`` if the samples do not fit, as in another precision."""
+        restored = cls([listed[i] for i in state["positions"] if i < len(listed)])
+        samples = restored._begin + restored._mixed
+        if [x.shape for x in samples] != [x.shape for x in state["samples"]]:
+            return None
+        copy_all_(samples, state["samples"])
+        return restored

@@ -1,0 +1,60 @@
+"""Tell users who have not turned the compensation on that averaging shortens their optimizer's steps."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from enum import Enum, auto
+from inspect import unwrap
+
+from torch.optim import Optimizer
+
+from lightning_sgd._run._message import action
+from lightning_sgd.strategies._averaging.compensation import Kind, ProbeError, innermost, probe
+
+RAISE_IT = "raise it, by up to the square root of the number of replicas"
+"""The remedy where the compensation is not available."""
+
+_TRUSTED = "torch.optim.", "lightning_sgd."
+
+
+class Steps(Enum):
+    """What is known about the steps of an optimizer."""
+
+    PROPORTIONAL = auto()
+    NORMALIZED = auto()
+    FOREIGN = auto()  # not probed
+    UNSCALABLE = auto()  # the probe has failed, and so would the compensation
+
+
+def classify(optimizer: Optimizer) -> Steps:
+    """Probe the first parameter group, if that runs only torch's code or ours.
+
+    Nobody has asked to run a foreign optimizer, which may communicate or have other side effects.
+    """
+    optimizer = innermost(optimizer)
+    own = type(optimizer)
+    base = next((cls for cls in own.__mro__ if cls.__module__.startswith(_TRUSTED)), Optimizer)
+    if not issubclass(base, Optimizer) or unwrap(own.step) is not unwrap(base.step):
+        return Steps.FOREIGN
+    stand_in = object.__new__(base)
+    vars(stand_in).update(vars(optimizer), param_groups=optimizer.param_groups[:1])
+    try:
+        kinds = probe(stand_in)
+    except ProbeError:
+        return Steps.UNSCALABLE
+    return Steps.PROPORTIONAL if kinds == [Kind.PROPORTIONAL] else Steps.NORMALIZED
+
+
+def advise_of_short_steps(optimizers: Sequence[Optimizer], remedy: str) -> str:
+    """Return the advice for the start message; empty if all steps are proportional to their gradients."""
+    names = {classify(each): type(each).__name__ for each in optimizers}
+    effect = "a learning rate tuned for DDP acts as a smaller one"
+    if name := names.get(Steps.NORMALIZED):
+        finding = f"Averaging shortens the steps of {name}, so {effect}."
+    elif name := names.get(Steps.FOREIGN) or names.get(Steps.UNSCALABLE):
+        finding = f"If {name} normalizes its steps as Adam does, {effect}."
+        if Steps.FOREIGN not in names:
+            remedy = RAISE_IT
+    else:
+        return ""
+    return action(f" {finding} To compensate, {remedy}.")
