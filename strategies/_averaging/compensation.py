@@ -81,7 +81,7 @@ class ShorteningMeter:
         self._num_rounds += 1
         if self._start_sums is not None:
             self._receive = self._start_sums(self.read(), step)
-            self.discard()
+            self.sums = [0.0, 0.0]
 
     def wait(self) -> None:
         """Receive the sums, after the exchange that they have traveled with."""

@@ -6,7 +6,7 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
-from lightning.pytorch import Callback, Trainer
+from lightning.pytorch import Callback
 from support import few_bits, replica_checkpoints
 from support.replica_training import (
     EXACT,
@@ -14,6 +14,7 @@ from support.replica_training import (
     Whole,
     assert_same_run,
     batches,
+    fit,
     on_ranks,
     train_each,
 )
@@ -21,11 +22,18 @@ from support.training import loss_of, trainer
 from support.waiting import HANG_TIMEOUT
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-from lightning_sgd import ElasticLocalSGDStrategy, LocalSGDStrategy, OverlapLocalSGDStrategy
+from lightning_sgd import (
+    ElasticLocalSGDStrategy,
+    GossipPGAStrategy,
+    LocalSGDStrategy,
+    OverlapLocalSGDStrategy,
+)
+from lightning_sgd.functional.distributed.lr_compensation import sample
 
 LR, DECAY = 0.02, 0.3
 LOCAL = partial(LocalSGDStrategy, period=2, lr_compensation=True)
 DELAYED = partial(OverlapLocalSGDStrategy, outer_optimizer="delayed_average", lr_compensation=True)
+GOSSIP = partial(GossipPGAStrategy, topology="ring", period=3, lr_compensation=True)
 
 
 class Scheduled(Whole):
@@ -46,6 +54,19 @@ class ShardedScheduled(Scheduled, Sharded):
     pass
 
 
+def step_by_hand(x, modules, optimizers, step, factor):
+    """Return what AdamW adds to each row of ``x``, with a factor on its step and none on its decay."""
+    moves = []
+    for rank, (module, optimizer) in enumerate(zip(modules, optimizers, strict=True)):
+        vector_to_parameters(torch.tensor(x[rank]), module.parameters())
+        optimizer.zero_grad()
+        loss_of(module.net, batches(rank, len(x))[step % 7]).backward()
+        optimizer.step()
+        direction = parameters_to_vector(module.parameters()).detach().numpy() - x[rank]
+        moves.append(LR * 0.9**step * (factor * direction - DECAY * x[rank]))
+    return np.stack(moves)
+
+
 def by_hand(num_ranks, kind, *, is_delayed, weight=0.1):
     """Return the weights of each rank after each step of two epochs with period 2, and the last factor."""
     modules = [Whole() for _ in range(num_ranks)]
@@ -55,13 +76,7 @@ def by_hand(num_ranks, kind, *, is_delayed, weight=0.1):
     x, exchange = np.stack([z] * num_ranks), few_bits.Exchange(kind, sizes)
     factor, last_ratio, begun, trace = 1.0, 1.0, None, []
     for step in range(14):
-        for rank, (module, optimizer) in enumerate(zip(modules, optimizers, strict=True)):
-            vector_to_parameters(torch.tensor(x[rank]), module.parameters())
-            optimizer.zero_grad()
-            loss_of(module.net, batches(rank, num_ranks)[step % 7]).backward()
-            optimizer.step()
-            direction = parameters_to_vector(module.parameters()).detach().numpy() - x[rank]
-            x[rank] += LR * 0.9**step * (factor * direction - DECAY * x[rank])
+        x = x + step_by_hand(x, modules, optimizers, step, factor)
         if step % 2:
             if (ends := begun if is_delayed else x) is not None:
                 mean = exchange(moves := ends - z)
@@ -75,11 +90,11 @@ def by_hand(num_ranks, kind, *, is_delayed, weight=0.1):
 
 
 @pytest.mark.ranks
-@pytest.mark.parametrize("strategy", [LOCAL, DELAYED], ids=["blocking", "delayed"])
-def test_every_step_is_that_of_the_plain_loop(tmp_path, strategy):
-    cases = [(None, True), ("int2", True), ("int1", True), ("int2", False), ("int1", False)]
-    runs = [(partial(strategy, compression=x, lr_compensation=on), Scheduled) for x, on in cases]
-    for (kind, is_on), ranks in zip(cases, train_each(tmp_path, 4, runs), strict=True):
+def test_every_step_is_that_of_the_plain_loop(tmp_path):
+    settings = [(None, True), ("int2", True), ("int1", True), ("int2", False), ("int1", False)]
+    cases = [(strategy, *each) for strategy in (LOCAL, DELAYED) for each in settings]
+    runs = [(partial(make, compression=x, lr_compensation=on), Scheduled) for make, x, on in cases]
+    for (strategy, kind, is_on), ranks in zip(cases, train_each(tmp_path, 4, runs), strict=True):
         trace, factor = by_hand(4, kind, is_delayed=strategy is DELAYED, weight=0.1 * is_on)
         torch.testing.assert_close(torch.stack([x["trace"] for x in ranks]), trace, **EXACT)
         (logged,) = {x["metrics"].get("comm/lr_factor") for x in ranks}
@@ -87,16 +102,77 @@ def test_every_step_is_that_of_the_plain_loop(tmp_path, strategy):
         assert (factor > 1.1) == is_on
 
 
+def gossip_by_hand(order, averaged):
+    """Return the weights of a ring of four after each step, and the last factor; it sums each rank's steps directly."""
+    modules = [Whole() for _ in range(4)]
+    optimizers = [torch.optim.Adam(each.parameters(), 1.0, eps=1e-5) for each in modules]
+    x = np.stack([parameters_to_vector(each.parameters()).detach().numpy() for each in modules])
+    ring = sum(np.roll(np.eye(4), hop, axis=1) for hop in (-1, 0, 1)) / 3
+    factor = last_ratio = 1.0
+    moves, trace = np.zeros_like(x), []
+    for step in range(14):
+        move = step_by_hand(x, modules, optimizers, step, factor)
+        moves += move
+        if step in averaged:
+            x = np.full((4, 4), 0.25) @ (x + move)
+            factor += 0.1 * (last_ratio - factor)
+            last_ratio = np.linalg.norm(moves) / (2 * np.linalg.norm(moves.mean(axis=0)))
+            last_ratio = min(last_ratio, 2.0)
+            moves[:] = 0
+        elif order == "overlap":
+            x = ring @ x + move
+        else:
+            x = ring @ (x + move)
+        trace.append(x)
+    return torch.tensor(np.stack(trace, axis=1)), factor
+
+
+@pytest.mark.ranks
+def test_gossip_takes_the_steps_of_the_plain_loop_and_resumes_bitwise(tmp_path):
+    cases = [
+        (order, adaptive)
+        for order in ("adapt_then_combine", "overlap")
+        for adaptive in (False, True)
+    ]
+    strategies = [
+        partial(GOSSIP, order=order, adaptive=is_on, period=2 if is_on else 3)
+        for order, is_on in cases
+    ]
+
+    def work(rank):
+        # Step 4 is inside a round, or ends one, and sums that are not sent yet change the factor before the end.
+        for index, (strategy, module) in enumerate(
+            zip(strategies, [Tied, Freezing] * 2, strict=True)
+        ):
+            folder = tmp_path / str(index)
+            run = partial(replica_checkpoints.fit, folder, rank, 4, strategy, module, max_steps=13)
+            assert torch.equal(run()[0], run(resume=folder / "4.ckpt")[0])
+        return [fit(tmp_path, rank, 4, each, Scheduled) for each in strategies]
+
+    runs = zip(*on_ranks(tmp_path, 4, work), strict=True)
+    for (order, adaptive), ranks in zip(cases, runs, strict=True):
+        found = torch.stack([x["trace"] for x in ranks])
+        averaged = [step for step in range(14) if torch.equal(found[0, step], found[1, step])]
+        assert (len(set(np.diff(averaged))) > 1) == adaptive
+        trace, factor = gossip_by_hand(order, averaged)
+        torch.testing.assert_close(found, trace, **EXACT)
+        (logged,) = {x["metrics"]["comm/lr_factor"] for x in ranks}
+        assert logged == pytest.approx(factor)
+        assert factor > 1.05
+
+
 @pytest.mark.ranks
 def test_replicas_of_two_ranks_train_as_single_ones(tmp_path):
     strategies = [
         partial(LOCAL, fragments=2, compression="int2"),
         partial(DELAYED, fragments=2, compression="int1", warmup_steps=1),
+        partial(GOSSIP, order="overlap"),
+        GOSSIP,
         partial(LOCAL, fragments=2),
     ]
     expected = train_each(tmp_path, 2, [(each, Scheduled) for each in strategies])
     pairs = [partial(each, ranks_per_replica=2) for each in strategies]
-    runs = list(zip([*pairs, pairs[0]], [Scheduled] * 2 + [ShardedScheduled] * 2, strict=True))
+    runs = list(zip([*pairs, pairs[0]], [Scheduled] * 3 + [ShardedScheduled] * 3, strict=True))
     *found, sharded = train_each(tmp_path, 4, runs)
     for actual, single in zip(found, expected, strict=True):
         assert_same_run(actual, single)
@@ -151,6 +227,36 @@ class Signs(Whole):
         return torch.optim.Adam(self.parameters(), self.lr, betas=(0.0, 0.0))
 
 
+class SignsOfTwoOptimizers(Signs):
+    """Both step all weights, so that each one's mixing moves the other's."""
+
+    def __init__(self, agreeing):
+        super().__init__(agreeing)
+        self.automatic_optimization = False
+
+    def training_step(self, batch, batch_idx):
+        for index, optimizer in enumerate(self.optimizers()):
+            optimizer.zero_grad()
+            self.manual_backward(super().training_step(batch, 2 * batch_idx + index))
+            optimizer.step()
+
+    def configure_optimizers(self):
+        return [Signs.configure_optimizers(self) for _ in range(2)]
+
+
+class SignsAndFlicker(Signs):
+    """Has a second layer that is trained in every other step, in which all ranks agree."""
+
+    def __init__(self, agreeing):
+        super().__init__(agreeing)
+        self.flicker = torch.nn.Parameter(torch.zeros(160, 256))
+
+    def training_step(self, batch, batch_idx):
+        self.flicker.requires_grad_(batch_idx % 2 == 0)
+        self.flicker.grad = None
+        return super().training_step(batch, batch_idx) + self.flicker.sum()
+
+
 class Messages(Callback):
     def on_train_end(self, trainer, _):
         self.end, self.start = (
@@ -159,9 +265,9 @@ class Messages(Callback):
         )
 
 
-def run_signs(folder, num_ranks, strategy, module, num_steps=50):
+def run_signs(folder, num_ranks, strategy, module, num_steps=50, period=1):
     said, settings = Messages(), {"max_epochs": 1, "limit_val_batches": 0, "log_every_n_steps": 1}
-    strategy = strategy(period=1, timeout=HANG_TIMEOUT)
+    strategy = strategy(period=period, timeout=HANG_TIMEOUT)
     run = trainer(folder, devices=num_ranks, strategy=strategy, callbacks=[said], **settings)
     run.fit(module, range(num_steps))
     return float(run.callback_metrics.get("comm/lr_factor", 0)), said.start, said.end
@@ -174,12 +280,21 @@ def test_the_factor_is_that_of_the_closed_form(tmp_path, kind, is_full_matrix):
     if not is_full_matrix:
         fractions = fractions[:2] if kind else fractions[2:]
 
+    gossips = [
+        (GOSSIP, Signs),
+        (partial(GOSSIP, order="overlap"), SignsOfTwoOptimizers),
+        (partial(GOSSIP, order="overlap", wire_dtype="bfloat16"), SignsAndFlicker),
+    ]
+    gossips = [partial(run_signs, tmp_path, 3, x, y(0.3), 100, 3) for x, y in gossips if not kind]
+
     def work(rank):
         on = [run_signs(tmp_path, 3, strategy, Signs(x)) for x in fractions]
         off = partial(strategy, lr_compensation=False)
-        return on, [run_signs(tmp_path, 3, off, Signs(x))[2] for x in (0.95, 0.0)]
+        closing = [run_signs(tmp_path, 3, off, Signs(x))[2] for x in (0.95, 0.0)]
+        return on + [run() for run in gossips], closing
 
     on, (agreeing, independent) = on_ranks(tmp_path, 3, work)[0]
+    fractions += (0.3,) * len(gossips)
     for fraction, (factor, start, end) in zip(fractions, on, strict=True):
         assert factor == pytest.approx((fraction + (1 - fraction) / 3) ** -0.5, rel=0.02)
         assert start.startswith("learning rate compensated for Adam; 3 ranks")
@@ -210,6 +325,13 @@ class Tied(replica_checkpoints.Tied):
     configure_optimizers = Scheduled.configure_optimizers
 
 
+class Freezing(Tied):
+    """Freezes a layer in the step before the checkpoint."""
+
+    def on_train_batch_start(self, batch, batch_idx):
+        self.net[-1].requires_grad_(self.global_step < 3)
+
+
 class ShardedTied(Tied, replica_checkpoints.ShardedTied):
     pass
 
@@ -223,6 +345,7 @@ class ShardedTied(Tied, replica_checkpoints.ShardedTied):
         partial(LOCAL, period=3, fragments=3),
         partial(LOCAL, period=1, compression="int1"),
         partial(DELAYED, period=1, compression="int2"),
+        partial(GOSSIP, order="overlap"),
     ],
 )
 def test_a_run_resumes_bitwise(tmp_path, strategy, module):
@@ -231,7 +354,7 @@ def test_a_run_resumes_bitwise(tmp_path, strategy, module):
     )
 
     def work(rank):
-        run = partial(replica_checkpoints.fit, tmp_path, rank, 4, pairs, module)
+        run = partial(replica_checkpoints.fit, tmp_path, rank, 4, pairs, module, max_steps=13)
         assert torch.equal(run()[0], run(resume=tmp_path / "4.ckpt")[0])
 
     on_ranks(tmp_path, 4, work)
@@ -265,11 +388,16 @@ def test_it_is_off_by_default_and_with_an_outer_optimizer(strategy):
         assert not strategy(outer_optimizer="nesterov", lr_compensation=True).lr_compensation
 
 
-def test_it_needs_rounds():
+@pytest.mark.parametrize("strategy", [LOCAL, GOSSIP])
+def test_it_needs_rounds(strategy):
     with pytest.raises(ValueError, match="false without a period"):
-        LOCAL(period=None)
+        strategy(period=None)
 
 
-def test_one_name_selects_the_setting():
-    strategy = Trainer(strategy="local_sgd_int2", accelerator="cpu", logger=False).strategy
-    assert (strategy.period, strategy.compression, strategy.lr_compensation) == (4, "int2", True)
+def test_a_sample_is_the_same_in_any_memory_format_and_copies_no_tensor():
+    weights = [torch.randn(shape) for shape in [(64, 64, 5, 5), (2, 1, 1, 2), (2, 2, 1, 2)]]
+    permuted = [x.contiguous(memory_format=torch.channels_last) for x in weights]
+    with torch.profiler.profile(profile_memory=True, acc_events=True) as profile:
+        ((_, found),) = sample(permuted, permuted)
+    assert torch.equal(found, torch.cat([x.flatten() for x in weights])[::7])
+    assert max(each.cpu_memory_usage for each in profile.events()) < weights[0].nbytes / 2

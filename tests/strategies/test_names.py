@@ -6,6 +6,8 @@ from lightning.pytorch import Trainer
 from lightning_sgd import GossipPGAStrategy, LocalSGDStrategy, OverlapLocalSGDStrategy
 
 ANCHOR = {"period": 2, "pullback": 0.6, "anchor_momentum": 0.7}
+INT2 = {"period": 4, "compression": "int2", "lr_compensation": True}
+DELAYED = {"outer_optimizer": "delayed_average", "fragments": 4}
 SUFFIXES = {"": "popen", "_fork": "fork", "_notebook": "fork", "_spawn": "spawn"}
 
 
@@ -13,9 +15,12 @@ SUFFIXES = {"": "popen", "_fork": "fork", "_notebook": "fork", "_spawn": "spawn"
     ("names", "kind", "expected"),
     [
         ("local_sgd Local_SGD localsgdstrategy LocalSGDStrategy", LocalSGDStrategy, {"period": 8}),
+        ("local_sgd_int2", LocalSGDStrategy, INT2),
         ("one_shot_averaging", LocalSGDStrategy, {"period": None, "average_of": "tail"}),
         ("overlap_local_sgd Overlap_Local_SGD OverlapLocalSGDStrategy", OverlapLocalSGDStrategy, ANCHOR),
-        ("gossip_pga GossipPGAStrategy", GossipPGAStrategy, {"period": 6, "adaptive": False}),
+        ("overlap_local_sgd_int2", OverlapLocalSGDStrategy, INT2 | DELAYED),
+        ("gossip_pga GossipPGAStrategy", GossipPGAStrategy, {"period": 6, "adaptive": False, "lr_compensation": False}),
+        ("gossip_pga_compensated", GossipPGAStrategy, {"period": 6, "lr_compensation": True}),
         ("Gossip_AGA", GossipPGAStrategy, {"period": 4, "adaptive": True}),
         ("gossip", GossipPGAStrategy, {"period": None, "adaptive": False}),
     ],

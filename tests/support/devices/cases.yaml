@@ -114,7 +114,7 @@ variants:
     - {period: 3, outer_optimizer: nesterov, ranks_per_replica: 2, trainer: *replicas, config: {model: {class_path: support.devices.training.ShardedClassifier, init_args: {hidden_sizes: [8]}}}}
   GossipPGAStrategy:
     - {topology: ring, order: overlap, wire_dtype: bfloat16, trainer: {devices: 3}}
-    - {adaptive: true}
+    - {adaptive: true, period: 2, lr_compensation: true, config: *adam}
     - {order: overlap, drift_correction: true}
     - {order: overlap, ranks_per_replica: 2, trainer: *replicas}
     - {order: overlap, period: null, trainer: {callbacks: [{class_path: CommunicationMonitor, init_args: {every_n_steps: 2, max_overhead: null}}]}}
