@@ -115,6 +115,7 @@ SETTINGS = {
     ),
     "Overlap, anchor, period 2": Setting(sgd.OverlapLocalSGDStrategy, 2),
     "Gossip-PGA": Setting(sgd.GossipPGAStrategy, 6),
+    "Gossip-PGA, compensated": Setting(partial(sgd.GossipPGAStrategy, lr_compensation=True), 6),
     "Byzantine": Setting(sgd.ByzantineStrategy),
     "Stochastic-Sign": Setting(sgd.StochasticSignStrategy),
     "Stochastic-Sign, error feedback": Setting(

@@ -22,7 +22,7 @@ trainer:
   max_epochs: 15
   accelerator: cpu                  # the model is too small to need a GPU
   devices: 2                        # ranks; the strategy has no effect with 1
-  strategy:
+  strategy:                         # the paper's rule; to keep DDP's learning rate under Adam, use overlap_local_sgd_int2
     class_path: lightning_sgd.OverlapLocalSGDStrategy
     init_args:
       period: 2                     # steps that overlap with each all-reduce

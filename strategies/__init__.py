@@ -12,6 +12,7 @@ from typing import Any
 from lightning.pytorch.strategies import Strategy
 
 from lightning_sgd._lightning.bases import register_strategy
+from lightning_sgd._planning.plans import NAMED_SETTINGS
 from lightning_sgd.strategies._checkpoints.export import export_checkpoint
 from lightning_sgd.strategies.byzantine.byzantine import ByzantineStrategy
 from lightning_sgd.strategies.elastic_local_sgd import ElasticLocalSGDStrategy
@@ -61,7 +62,7 @@ def _register(name: str, strategy: type[Strategy], **settings: Any) -> None:
 
 _register("local_sgd", LocalSGDStrategy)
 _register("localsgdstrategy", LocalSGDStrategy)
-_register("local_sgd_int2", LocalSGDStrategy, period=4, compression="int2", lr_compensation=True)
+_register("local_sgd_int2", LocalSGDStrategy, **NAMED_SETTINGS["local_sgd_int2"])
 _register("one_shot_averaging", LocalSGDStrategy, period=None, average="tail")
 _register("gossip_pga", GossipPGAStrategy)
 _register("gossippgastrategy", GossipPGAStrategy)
@@ -71,13 +72,7 @@ _register("gossip", GossipPGAStrategy, period=None)
 _register("overlap_local_sgd", OverlapLocalSGDStrategy)
 _register("overlaplocalsgdstrategy", OverlapLocalSGDStrategy)
 _register(
-    "overlap_local_sgd_int2",
-    OverlapLocalSGDStrategy,
-    outer_optimizer="delayed_average",
-    period=4,
-    fragments=4,
-    compression="int2",
-    lr_compensation=True,
+    "overlap_local_sgd_int2", OverlapLocalSGDStrategy, **NAMED_SETTINGS["overlap_local_sgd_int2"]
 )
 _register("elastic_local_sgd", ElasticLocalSGDStrategy)
 _register("elasticlocalsgdstrategy", ElasticLocalSGDStrategy)

@@ -50,6 +50,12 @@ MEASURED_RANKS = 4
 """Hosts of the network lab, with whose measurements the model agrees; two for compressed rounds."""
 MAX_FRAGMENTS = 4
 """Of Overlap-Local-SGD, as in the studies."""
+_INT2 = {"period": 4, "compression": "int2", "lr_compensation": True}
+NAMED_SETTINGS: dict[str, dict[str, object]] = {
+    "local_sgd_int2": _INT2,
+    "overlap_local_sgd_int2": _INT2 | {"outer_optimizer": "delayed_average", "fragments": 4},
+}
+"""The arguments for which a plan has a registered name."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -402,8 +408,12 @@ class Plan:
                 "ranks_per_replica": self.ranks_per_replica > 1 and "node",
                 "save_distributed_checkpoint": self.save_distributed_checkpoint,
             }
-        arguments = ", ".join(f"{name}: {x}".lower() for name, x in settings.items() if x)
-        return f"strategy: {{class_path: {path}, init_args: {{{arguments}}}}}"
+        settings = {name: x for name, x in settings.items() if x}
+        arguments = ", ".join(f"{name}: {x}".lower() for name, x in settings.items())
+        line = f"strategy: {{class_path: {path}, init_args: {{{arguments}}}}}"
+        # Beside the class, since a name is registered only once the program has imported this package.
+        name = next((name for name, named in NAMED_SETTINGS.items() if named == settings), None)
+        return line if name is None else f"{line}  # {name}"
 
 
 def _fsdp_volume(run: Training) -> float:

@@ -33,8 +33,9 @@ def classify(optimizer: Optimizer) -> Steps:
     """
     optimizer = innermost(optimizer)
     own = type(optimizer)
-    base = next((cls for cls in own.__mro__ if cls.__module__.startswith(_TRUSTED)), Optimizer)
-    if not issubclass(base, Optimizer) or unwrap(own.step) is not unwrap(base.step):
+    trusted = (cls for cls in own.__mro__ if f"{cls.__module__}.".startswith(_TRUSTED))
+    base = next((cls for cls in trusted if issubclass(cls, Optimizer)), None)
+    if base is None or unwrap(own.step) is not unwrap(base.step):
         return Steps.FOREIGN
     stand_in = object.__new__(base)
     vars(stand_in).update(vars(optimizer), param_groups=optimizer.param_groups[:1])
@@ -47,7 +48,7 @@ def classify(optimizer: Optimizer) -> Steps:
 
 def advise_of_short_steps(optimizers: Sequence[Optimizer], remedy: str) -> str:
     """Return the advice for the start message; empty if all steps are proportional to their gradients."""
-    names = {classify(each): type(each).__name__ for each in optimizers}
+    names = {classify(each): type(each).__name__ for each in optimizers if each.param_groups}
     effect = "a learning rate tuned for DDP acts as a smaller one"
     if name := names.get(Steps.NORMALIZED):
         finding = f"Averaging shortens the steps of {name}, so {effect}."

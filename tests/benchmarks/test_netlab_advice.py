@@ -6,6 +6,7 @@ import importlib
 import json
 
 import pytest
+import yaml
 
 from lightning_sgd._planning.plans import Training, choose_plan
 
@@ -23,7 +24,8 @@ def test_the_published_table_shows_what_the_planner_advises(lab, root):
     for found in links.values():
         training = Training(**found["measured"]["inputs"])
         line = choose_plan(training, training.samples_per_step)[0].strategy_yaml()
-        assert line == found["line"].replace(lab.CONTROL, lab.DDP), "run `make netlab-advice`"
+        measured = found["line"].replace(lab.CONTROL, lab.DDP)
+        assert yaml.safe_load(line) == yaml.safe_load(measured), "run `make netlab-advice`"
 
 
 def test_a_loss_that_was_not_reached_gets_no_time(lab, root):

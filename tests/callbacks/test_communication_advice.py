@@ -192,6 +192,7 @@ def test_a_slow_ddp_run_ends_with_the_line_of_the_planner(run, plan):
         "CommunicationMonitor: 300 ms per step, 67% of it waiting. "
         "For about 106 ms (loss -1.5% to +4.2% in our runs), try:"
     )
+    assert line.endswith("}}  # local_sgd_int2")
     found = plan()
     assert found["yaml"] == f"trainer:\n{line}"
     expect_given(found, ranks=2, samples=120, step_time=COMPUTE, bandwidth=SLOW, latency=LATENCY)
@@ -252,6 +253,7 @@ def test_the_line_for_nodes_of_two_ranks_trains(run, plan):
     links = {"bandwidth": 4e6, "latency": LATENCY, "intra_node_bandwidth": INSIDE}
     links |= {"buffer_bytes": 1_002_400, "changing_bytes": 1e6, "statistics_bytes": 400}
     expect_given(plan(), ranks=4, gpus_per_node=2, **links)
+    assert "#" not in line  # no name selects replicas of several ranks
     arguments = yaml.safe_load(line)["strategy"]["init_args"]
     assert (arguments["ranks_per_replica"], arguments["buffers"]) == ("node", "rank0")
     run(4, devices=2, rate=4e6, strategy=lightning_sgd.OverlapLocalSGDStrategy(**arguments))

@@ -1,12 +1,15 @@
 """The compensation of the learning rate, and rounds of few bits, against a loop in plain PyTorch and NumPy."""
 
+import json
 import re
 from functools import partial
+from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
 from lightning.pytorch import Callback
+from lightning.pytorch.loggers import CSVLogger
 from support import few_bits, replica_checkpoints
 from support.replica_training import (
     EXACT,
@@ -257,20 +260,19 @@ class SignsAndFlicker(Signs):
         return super().training_step(batch, batch_idx) + self.flicker.sum()
 
 
-class Messages(Callback):
-    def on_train_end(self, trainer, _):
-        self.end, self.start = (
-            str(trainer.strategy._conclusion()),
-            str(trainer.strategy._introduction()),
-        )
-
-
 def run_signs(folder, num_ranks, strategy, module, num_steps=50, period=1):
-    said, settings = Messages(), {"max_epochs": 1, "limit_val_batches": 0, "log_every_n_steps": 1}
+    """Return the last factor, and on rank 0 the stored start and end messages."""
+    settings = {"max_epochs": 1, "limit_val_batches": 0, "log_every_n_steps": 10}
     strategy = strategy(period=period, timeout=HANG_TIMEOUT)
-    run = trainer(folder, devices=num_ranks, strategy=strategy, callbacks=[said], **settings)
+    logger = CSVLogger(folder)
+    run = trainer(folder, devices=num_ranks, strategy=strategy, logger=logger, **settings)
     run.fit(module, range(num_steps))
-    return float(run.callback_metrics.get("comm/lr_factor", 0)), said.start, said.end
+    if not run.is_global_zero:
+        return None, None, None
+    (said,) = json.loads(Path(logger.log_dir, "findings.json").read_text("utf-8"))[
+        "plugins"
+    ].values()
+    return float(run.callback_metrics.get("comm/lr_factor", 0)), said["start"], said["end"]
 
 
 @pytest.mark.ranks
@@ -290,15 +292,16 @@ def test_the_factor_is_that_of_the_closed_form(tmp_path, kind, is_full_matrix):
     def work(rank):
         on = [run_signs(tmp_path, 3, strategy, Signs(x)) for x in fractions]
         off = partial(strategy, lr_compensation=False)
-        closing = [run_signs(tmp_path, 3, off, Signs(x))[2] for x in (0.95, 0.0)]
-        return on + [run() for run in gossips], closing
+        said = [run_signs(tmp_path, 3, off, Signs(x))[1:] for x in (0.95, 0.0)]
+        return on + [run() for run in gossips], said
 
-    on, (agreeing, independent) = on_ranks(tmp_path, 3, work)[0]
+    on, ((advised, agreeing), (_, independent)) = on_ranks(tmp_path, 3, work)[0]
     fractions += (0.3,) * len(gossips)
     for fraction, (factor, start, end) in zip(fractions, on, strict=True):
         assert factor == pytest.approx((fraction + (1 - fraction) / 3) ** -0.5, rel=0.02)
         assert start.startswith("learning rate compensated for Adam; 3 ranks")
-        assert "lr_compensation" not in end + agreeing
+        assert "lr_compensation" not in start + end + agreeing
+    assert advised.endswith("pass `lr_compensation=True`, as `local_sgd_int2` does.")
     assert re.search(r"about 1\.7×.*`lr_compensation=True`", independent), independent
 
 
