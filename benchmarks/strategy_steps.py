@@ -38,6 +38,7 @@ STRATEGIES: dict[str, Callable[[], Any]] = {
     "Local SGD, period 8": partial(sgd.LocalSGDStrategy, period=8),
     "Local SGD, period 4, int2, compensated": partial(StrategyRegistry.get, "local_sgd_int2"),
     "Gossip-PGA": sgd.GossipPGAStrategy,
+    "Gossip-PGA, compensated": partial(StrategyRegistry.get, "gossip_pga_compensated"),
     "Overlap, anchor, period 2": sgd.OverlapLocalSGDStrategy,
     "Byzantine": sgd.ByzantineStrategy,
     "Stochastic-Sign": sgd.StochasticSignStrategy,

@@ -343,6 +343,12 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         for mixer in self._mixers:
             mixer.receive()
 
+    def finalize(self) -> None:
+        """Leave the mean on every rank. A run that resumes from it begins a new measurement."""
+        super().finalize()
+        for meter in self._rounds.meters:
+            meter.displacement = None
+
     def own_metrics(self) -> dict[str, float]:
         """Return the distance from the mean at the last global average, the adaptive period, and the factor."""
         metrics = self._distance_metric("gossip/consensus_distance", self._moved.values())

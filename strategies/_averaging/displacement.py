@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd.functional.distributed.flat_buffers import elements
-from lightning_sgd.functional.distributed.lr_compensation import products, sample
+from lightning_sgd.functional.distributed.lr_compensation import Coordinates, products, sample
 from lightning_sgd.strategies._weights.parameters import copy_all_, positions
 
 
@@ -27,19 +27,34 @@ class SampledDisplacement:
 
     def __init__(self, params: Sequence[Tensor]) -> None:
         self._params = list(params)
-        self._begin = self._sample(self._params)
+        self._addresses: list[int] = []
+        self._coordinates: Coordinates | None = None
+        self._begin = self._read()
         self._mixed = [torch.zeros_like(x) for x in self._begin]
+        self.release()
 
-    def _sample(self, values: Sequence[Tensor]) -> list[Tensor]:
-        return [x for _, x in sample(values, self._params)]
+    def _read(self) -> list[Tensor]:
+        addresses = [elements(x).data_ptr() for x in self._params]
+        if self._coordinates is None or addresses != self._addresses:
+            self._coordinates = Coordinates(self._params, self._params)
+            self._addresses = addresses
+        return [x for _, x in self._coordinates.read()]
+
+    def release(self) -> None:
+        """Stop holding the memory of the parameters, until they are read again."""
+        self._coordinates = None
 
     @contextmanager
     def mixing(self) -> Iterator[None]:
         """Attribute what a block changes to the exchange with other replicas."""
-        before = self._sample(self._params)
+        addresses = self._addresses
+        before = self._read()
         yield
-        for mixed, old, new in zip(self._mixed, before, self._sample(self._params), strict=True):
+        for mixed, old, new in zip(self._mixed, before, self._read(), strict=True):
             mixed.add_(new - old)
+        # If each step assigns new memory to the parameters, the old one must not be kept.
+        if addresses != self._addresses:
+            self.release()
 
     def restrict(self, kept: Set[Tensor]) -> None:
         """Leave all other parameters out of the measurement, because they were frozen or reloaded."""
@@ -48,13 +63,12 @@ class SampledDisplacement:
             local = elements(param)
             mark = 0.0 if param in kept else math.nan  # which `products` skips
             marks.append(local.new_full((), mark).expand_as(local))
-        for mixed, marked in zip(self._mixed, self._sample(marks), strict=True):
+        for mixed, (_, marked) in zip(self._mixed, sample(marks, self._params), strict=True):
             mixed.add_(marked)
 
     def products(self) -> Iterator[Tensor]:
         """After the global average, yield the products of this rank's displacement for each dtype and device."""
-        ends = self._sample(self._params)
-        for begin, mixed, end in zip(self._begin, self._mixed, ends, strict=True):
+        for begin, mixed, end in zip(self._begin, self._mixed, self._read(), strict=True):
             mean = end - begin
             yield products(mean - mixed, mean)
 

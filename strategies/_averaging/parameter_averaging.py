@@ -411,6 +411,9 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     def teardown(self) -> None:
         """Free the buffers."""
         self._clipping = None
+        for meter in self._rounds.meters:
+            if meter.displacement is not None:
+                meter.displacement.release()
         super().teardown()
 
     def follow_parameters(self, replica: OptimizerParameters) -> None:

@@ -55,6 +55,7 @@ def test_fewer_bits_with_compensation_cost_less_than_the_limits(count):
     ("name", "launches", "moved", "peak"),
     [
         in_full_matrix("Gossip-PGA", 300, 9, 2.0),
+        in_full_matrix("Gossip-PGA, compensated", 300, 9, 2.0),
         in_full_matrix("Overlap, anchor, period 2", 300, 9, 3.0),
         in_full_matrix("Byzantine", 600, 9, 2.0),
         in_full_matrix("Stochastic-Sign", 600, 12, 1.05),

@@ -23,6 +23,7 @@ from support.replica_training import (
 )
 from support.training import loss_of, trainer
 from support.waiting import HANG_TIMEOUT
+from torch.multiprocessing.reductions import StorageWeakRef
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from lightning_sgd import (
@@ -32,6 +33,7 @@ from lightning_sgd import (
     OverlapLocalSGDStrategy,
 )
 from lightning_sgd.functional.distributed.lr_compensation import sample
+from lightning_sgd.strategies._averaging.displacement import SampledDisplacement
 
 LR, DECAY = 0.02, 0.3
 LOCAL = partial(LocalSGDStrategy, period=2, lr_compensation=True)
@@ -404,3 +406,19 @@ def test_a_sample_is_the_same_in_any_memory_format_and_copies_no_tensor():
         ((_, found),) = sample(permuted, permuted)
     assert torch.equal(found, torch.cat([x.flatten() for x in weights])[::7])
     assert max(each.cpu_memory_usage for each in profile.events()) < weights[0].nbytes / 2
+
+
+@pytest.mark.parametrize("replaced", [(), (0, 1, 2), (1,)])
+def test_a_displacement_follows_parameters_into_new_memory_and_frees_the_old(replaced):
+    param = torch.nn.Parameter(torch.zeros(2))
+    displacement = SampledDisplacement([param])
+    for step in range(3):
+        old = StorageWeakRef(param.untyped_storage())
+        if step in replaced:
+            param.data = param.data.clone()
+        assert old.expired() or 0 not in replaced
+        param.data += torch.tensor([1.0, 2.0])
+        with displacement.mixing():
+            param.data -= 1
+    # Its own steps have moved by (3, 6), and the mean by (0, 3).
+    assert [x.tolist() for x in displacement.products()] == [[45, 18]]

@@ -18,12 +18,14 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from lightning_sgd._tensors.devices import sample_elements
 from lightning_sgd.functional.distributed.flat_buffers import elements
 from lightning_sgd.functional.precision import accumulation_dtype
 
 SAMPLE_SIZE = 2**14
 """Most weights from which a rank estimates its sums."""
+
+_Selection = tuple[Tensor, Tensor | None]
+"""A view of the elements, or their tensor and indices."""
 
 
 def sample_stride(length: int, size: int) -> int:
@@ -39,25 +41,39 @@ def sample_stride(length: int, size: int) -> int:
     return stride
 
 
-@torch.no_grad()
-def sample(values: Sequence[Tensor], params: Sequence[Tensor]) -> list[tuple[torch.dtype, Tensor]]:
-    """Copy evenly spaced elements of one tensor per parameter, into one vector per parameter dtype and device."""
-    values = list(map(elements, values))
-    stride, first = sample_stride(sum(x.numel() for x in values), SAMPLE_SIZE), 0
-    groups: dict[tuple[torch.dtype, torch.device], list[Tensor]] = {}
-    for tensor, param in zip(values, params, strict=True):
-        group = groups.setdefault((param.dtype.to_real(), tensor.device), [])
-        group.append(_select(tensor, stride, first))
-        first = (first - tensor.numel()) % stride
-    return [(dtype, torch.cat(x).to(accumulation_dtype(dtype))) for (dtype, _), x in groups.items()]
+class Coordinates:
+    """Evenly spaced elements of one tensor per parameter. It holds their memory, and reads it without further views."""
+
+    def __init__(self, values: Sequence[Tensor], params: Sequence[Tensor]) -> None:
+        values = [elements(x).detach() for x in values]
+        stride = sample_stride(sum(x.numel() for x in values), SAMPLE_SIZE)
+        first = 0
+        self._groups: dict[tuple[torch.dtype, torch.device], list[_Selection]] = {}
+        for tensor, param in zip(values, params, strict=True):
+            group = self._groups.setdefault((param.dtype.to_real(), tensor.device), [])
+            group.append(_select(tensor, stride, first))
+            first = (first - tensor.numel()) % stride
+
+    def read(self) -> list[tuple[torch.dtype, Tensor]]:
+        """Copy the elements, into one vector per parameter dtype and device."""
+        vectors = []
+        for (dtype, _), group in self._groups.items():
+            parts = [x if indices is None else x.take(indices) for x, indices in group]
+            vectors.append((dtype, torch.cat(parts).to(accumulation_dtype(dtype))))
+        return vectors
 
 
-def _select(tensor: Tensor, stride: int, first: int) -> Tensor:
-    """Return evenly spaced elements, without the copy that flattens a tensor in another memory format."""
+def _select(tensor: Tensor, stride: int, first: int) -> _Selection:
     if tensor.is_contiguous():
-        return sample_elements(tensor, stride, first)
+        return tensor.flatten()[first::stride], None
+    # Flattening would copy a tensor in another memory format.
     length = tensor.numel()
-    return tensor.take(torch.arange(min(first, length), length, stride, device=tensor.device))
+    return tensor, torch.arange(min(first, length), length, stride, device=tensor.device)
+
+
+def sample(values: Sequence[Tensor], params: Sequence[Tensor]) -> list[tuple[torch.dtype, Tensor]]:
+    """Read the :class:`Coordinates` of some tensors once."""
+    return Coordinates(values, params).read()
 
 
 def products(own: Tensor, other: Tensor) -> Tensor:
