@@ -251,8 +251,6 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
                 self._periods.append(self._adaptive_period())
                 like = replica.flat.buffers or [torch.empty(0, device=self.root_device)]
                 replica.extra_tensors = [like[0].new_zeros(1)]
-            if self._is_compensating:
-                replica.on_change.append(self._restrict_measurement)
         if self._is_compensating:
             self._phases.join(Phase.UPDATE, self._begin_measurement)
 
@@ -261,7 +259,12 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         if meter.displacement is None and replica.is_shared:
             meter.begin_round(replica.tensors)
 
-    def _restrict_measurement(self, replica: OptimizerParameters, before: list[Tensor]) -> None:
+    def follow_parameters(self, replica: OptimizerParameters) -> None:
+        """Follow frozen and unfrozen layers, which are left out of the measurement of this period."""
+        before = replica.tensors
+        super().follow_parameters(replica)
+        if not self._is_compensating or replica.tensors is before:
+            return
         meter = self._rounds.meter_of(replica)
         # Equal replicas begin anew with the next update. A checkpoint can name only the optimizer's parameters.
         if replica.is_shared or not set(replica.listed).issuperset(before):

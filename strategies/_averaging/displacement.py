@@ -57,7 +57,7 @@ class SampledDisplacement:
             self.release()
 
     def restrict(self, kept: Set[Tensor]) -> None:
-        """Leave all other parameters out of the measurement, because they were frozen or reloaded."""
+        """Leave all other parameters out of the measurement, because they were averaged when they were frozen."""
         marks = []
         for param in self._params:
             local = elements(param)

@@ -23,6 +23,7 @@ from lightning_sgd._inputs.validation import (
 from lightning_sgd._lightning.loops import skips_backward
 from lightning_sgd._planning.round_costs import MAX_PRODUCT, MIN_REPLICAS, advised_periods
 from lightning_sgd._run._message import action
+from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
 from lightning_sgd.functional.distributed.local_sgd import PeriodSchedule
@@ -489,8 +490,11 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     def _opening_advice(self) -> str:
         if self._compensates or self.num_replicas == 1 or not self.is_global_zero:
             return ""
-        if self.make_outer is not None and may_lengthen_steps(self.make_outer):
-            return ""
+        with random_states_kept(
+            [self.root_device]
+        ):  # the user's function builds an outer optimizer
+            if self.make_outer is not None and may_lengthen_steps(self.make_outer):
+                return ""
         return advise_of_short_steps(self.optimizers, self._remedy_for_short_steps())
 
     def _compensation_metrics(self) -> dict[str, float]:

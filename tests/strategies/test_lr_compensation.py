@@ -232,6 +232,14 @@ class Signs(Whole):
         return torch.optim.Adam(self.parameters(), self.lr, betas=(0.0, 0.0))
 
 
+class SignsAndLoads(Signs):
+    """Loads weights in every period, as Lookahead may."""
+
+    def on_train_batch_end(self, outputs, batch, batch_idx):
+        if batch_idx % 2:
+            self.trainer.strategy.mark_loaded()
+
+
 class SignsOfTwoOptimizers(Signs):
     """Both step all weights, so that each one's mixing moves the other's."""
 
@@ -285,7 +293,7 @@ def test_the_factor_is_that_of_the_closed_form(tmp_path, kind, is_full_matrix):
         fractions = fractions[:2] if kind else fractions[2:]
 
     gossips = [
-        (GOSSIP, Signs),
+        (GOSSIP, SignsAndLoads),
         (partial(GOSSIP, order="overlap"), SignsOfTwoOptimizers),
         (partial(GOSSIP, order="overlap", wire_dtype="bfloat16"), SignsAndFlicker),
     ]
