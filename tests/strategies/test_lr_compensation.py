@@ -164,6 +164,8 @@ def test_gossip_takes_the_steps_of_the_plain_loop_and_resumes_bitwise(tmp_path):
         (logged,) = {x["metrics"]["comm/lr_factor"] for x in ranks}
         assert logged == pytest.approx(factor)
         assert factor > 1.05
+        if order == "adapt_then_combine" and not adaptive:  # the last step is no global average
+            assert {x["metrics"]["comm/messages_per_step"] for x in ranks} == {2}
 
 
 @pytest.mark.ranks

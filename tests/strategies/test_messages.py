@@ -160,7 +160,7 @@ def test_a_resumed_training_compares_the_bytes_of_this_run(tmp_path):
 
 @pytest.mark.ranks
 def test_adaptive_periods_are_logged(tmp_path):
-    strategy = GossipPGAStrategy("ring", period=2, adaptive=True, **FORK)
+    strategy = GossipPGAStrategy("ring", period=2, adaptive=True, lr_compensation=True, **FORK)
     _, rows, _ = run_with_csv(tmp_path, strategy, log_every_n_steps=1)
     logged = {key for row in rows.values() for key, value in row.items() if value and "/" in key}
     assert logged == set(strategy.metric_keys)
