@@ -152,7 +152,7 @@ def test_gossip_takes_the_steps_of_the_plain_loop_and_resumes_bitwise(tmp_path):
             folder = tmp_path / str(index)
             run = partial(replica_checkpoints.fit, folder, rank, 4, strategy, module, max_steps=13)
             assert torch.equal(run()[0], run(resume=folder / "4.ckpt")[0])
-        return [fit(tmp_path, rank, 4, each, Scheduled) for each in strategies]
+        return [fit(tmp_path, rank, 4, x, Scheduled, val_check_interval=4) for x in strategies]
 
     runs = zip(*on_ranks(tmp_path, 4, work), strict=True)
     for (order, adaptive), ranks in zip(cases, runs, strict=True):
