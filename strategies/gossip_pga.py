@@ -266,7 +266,8 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         if not self._is_compensating or replica.tensors is before:
             return
         meter = self._rounds.meter_of(replica)
-        # Equal replicas begin anew with the next update. A checkpoint can name only the optimizer's parameters.
+        # If the replicas are equal, the next update starts a new measurement. Samples of parameters that were
+        # removed from the optimizer could not be restored from a checkpoint.
         if replica.is_shared or not set(replica.listed).issuperset(before):
             meter.displacement = None
         elif meter.displacement is not None:

@@ -157,23 +157,30 @@ def innermost(optimizer: Optimizer) -> Optimizer:
     return optimizer
 
 
-def probe(optimizer: Optimizer) -> list[Kind]:
-    """Return the kind of step of each parameter group; the optimizer and the random generators stay as they are."""
+def probe(
+    optimizer: Optimizer, *, cls: type[Optimizer] | None = None, max_groups: int | None = None
+) -> list[Kind]:
+    """Return the kind of step of each parameter group; the optimizer and the random generators stay as they are.
+
+    Args:
+        cls: The class that takes the trial steps. Default: that of the optimizer.
+        max_groups: Number of leading groups to probe. Default: all.
+    """
     optimizer = innermost(optimizer)
+    cls = cls or type(optimizer)
     variants: list[dict[str, float]] = [{}, {"scale": 10}, {"factor": 2}, {"decay": DECAY}]
     # A constructor may take anything, such as a model. It runs only if the step needs it, as Adagrad's does.
     # Some fused optimizers run only on the device of the parameters.
-    groups, failure = optimizer.param_groups, None
+    groups = optimizer.param_groups[:max_groups]
+    failure = None
     if any(group.get("lr") is None for group in groups):
         raise ProbeError("its `lr` is None. Set it, for Adafactor with `relative_step=False`")
     devices = [torch.device("cpu"), *(x.device for group in groups for x in group["params"][:1])]
     for device, build in product(dict.fromkeys(devices), [_copy_attributes, _construct]):
         with random_states_kept([device]), warnings.catch_warnings(), torch.device("cpu"):
             warnings.simplefilter("ignore")
-            run, decaying = (
-                partial(_last_steps, optimizer, build, device),
-                Kind.NORMALIZED_WITH_DECAY,
-            )
+            run = partial(_last_steps, optimizer, groups, partial(build, cls), device)
+            decaying = Kind.NORMALIZED_WITH_DECAY
             try:
                 runs = [run(**each) for each in variants]
             except Exception as error:  # of foreign code
@@ -201,6 +208,7 @@ def _classify(
 
 def _last_steps(
     optimizer: Optimizer,
+    param_groups: list[_Settings],
     build: Callable[..., Optimizer],
     device: torch.device,
     scale: float = 1,
@@ -210,7 +218,7 @@ def _last_steps(
     """Return each group's last step, with ``scale`` on all gradients and ``factor`` on the last learning rate."""
     torch.default_generator.manual_seed(0)
     changes, params, groups = {"lr": LR, "weight_decay": decay, **_PLAIN}, [], []
-    for group in optimizer.param_groups:
+    for group in param_groups:
         num_dims = max((param.dim() for param in group["params"]), default=2)
         params.append(
             torch.nn.Parameter(_pattern(torch.Size([4] * max(1, num_dims)), 0).to(device))
@@ -218,7 +226,7 @@ def _last_steps(
         groups.append(_settings(group, changes) | {"params": params[-1:]})
         groups[-1].pop("param_names", None)
     defaults, attributes = (_settings(x, changes) for x in (optimizer.defaults, vars(optimizer)))
-    twin = build(type(optimizer), groups, defaults, attributes)
+    twin = build(groups, defaults, attributes)
 
     def closure(step: int) -> Any:
         for param in params:

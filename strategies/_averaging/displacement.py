@@ -80,7 +80,7 @@ class SampledDisplacement:
     def restore(
         cls, state: Mapping[str, Any], listed: Sequence[Tensor]
     ) -> SampledDisplacement | None:
-        """Continue from :meth:`state_dict`; ``None`` if the samples do not fit, as in another precision."""
+        """Continue from :meth:`state_dict`; ``None`` if the saved samples have other shapes."""
         restored = cls([listed[i] for i in state["positions"] if i < len(listed)])
         samples = restored._begin + restored._mixed
         if [x.shape for x in samples] != [x.shape for x in state["samples"]]:

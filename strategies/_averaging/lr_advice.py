@@ -14,6 +14,9 @@ from lightning_sgd.strategies._averaging.compensation import Kind, ProbeError, i
 RAISE_IT = "raise it, by up to the square root of the number of replicas"
 """The remedy where the compensation is not available."""
 
+MAX_GROUPS = 8
+"""Parameter groups to probe. The other ranks wait for it, and an optimizer may have a group for each tensor."""
+
 _TRUSTED = "torch.optim.", "lightning_sgd."
 
 
@@ -27,9 +30,9 @@ class Steps(Enum):
 
 
 def classify(optimizer: Optimizer) -> Steps:
-    """Probe the first parameter group, if that runs only torch's code or ours.
+    """Probe the optimizer if its ``step`` is torch's or ours.
 
-    Nobody has asked to run a foreign optimizer, which may communicate or have other side effects.
+    Any other ``step`` is not run, because it may communicate or have other side effects.
     """
     optimizer = innermost(optimizer)
     own = type(optimizer)
@@ -37,13 +40,11 @@ def classify(optimizer: Optimizer) -> Steps:
     base = next((cls for cls in trusted if issubclass(cls, Optimizer)), None)
     if base is None or unwrap(own.step) is not unwrap(base.step):
         return Steps.FOREIGN
-    stand_in = object.__new__(base)
-    vars(stand_in).update(vars(optimizer), param_groups=optimizer.param_groups[:1])
     try:
-        kinds = probe(stand_in)
+        kinds = probe(optimizer, cls=base, max_groups=MAX_GROUPS)
     except ProbeError:
         return Steps.UNSCALABLE
-    return Steps.PROPORTIONAL if kinds == [Kind.PROPORTIONAL] else Steps.NORMALIZED
+    return Steps.PROPORTIONAL if set(kinds) == {Kind.PROPORTIONAL} else Steps.NORMALIZED
 
 
 def advise_of_short_steps(optimizers: Sequence[Optimizer], remedy: str) -> str:

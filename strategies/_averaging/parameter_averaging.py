@@ -490,9 +490,8 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     def _opening_advice(self) -> str:
         if self._compensates or self.num_replicas == 1 or not self.is_global_zero:
             return ""
-        with random_states_kept(
-            [self.root_device]
-        ):  # the user's function builds an outer optimizer
+        # The user's function that builds the outer optimizer may draw random numbers.
+        with random_states_kept([self.root_device]):
             if self.make_outer is not None and may_lengthen_steps(self.make_outer):
                 return ""
         return advise_of_short_steps(self.optimizers, self._remedy_for_short_steps())

@@ -87,6 +87,12 @@ class RenamedSGD(optim.SGD):
     pass
 
 
+def with_a_later_group(params):
+    """With this large an ``eps``, the steps of the first group are proportional to their gradients."""
+    first = {"params": [torch.nn.Parameter(torch.ones(2))], "eps": 1.0}
+    return optim.Adam([first, {"params": params}])
+
+
 class Foreign(optim.Optimizer):
     def __init__(self, params):
         super().__init__(params, {"lr": 0.1})
@@ -114,6 +120,7 @@ class ForeignSGD(optim.SGD):
     [
         ([MaSS, RenamedSGD, partial(optim.Adam, eps=1.0)], "^$"),
         ([optim.SGD, NovoGrad], f"steps of NovoGrad, {SHORTENED}"),
+        ([with_a_later_group], f"steps of Adam, {SHORTENED}"),
         ([optim.Muon], f"steps of Muon, {SHORTENED}"),
         ([Foreign, Renamed], f"steps of Renamed, {SHORTENED}"),
         ([Foreign], "If Foreign normalizes its steps.*pass `lr_compensation=True`"),

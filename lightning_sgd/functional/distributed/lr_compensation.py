@@ -42,7 +42,7 @@ def sample_stride(length: int, size: int) -> int:
 
 
 class Coordinates:
-    """Evenly spaced elements of one tensor per parameter. It holds their memory, and reads it without further views."""
+    """Evenly spaced elements of one tensor per parameter, kept as views so that repeated reads are cheap."""
 
     def __init__(self, values: Sequence[Tensor], params: Sequence[Tensor]) -> None:
         values = [elements(x).detach() for x in values]
