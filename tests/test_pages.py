@@ -21,6 +21,7 @@ from support.rank_processes import reserved_port
 from support.warm_python import finish, start
 
 import lightning_sgd
+from lightning_sgd._planning.plans import Training, choose_plan
 from lightning_sgd._planning.round_costs import loss_range
 from lightning_sgd._run import preflight
 from lightning_sgd.catalogue import CATALOGUE
@@ -203,4 +204,9 @@ def test_the_guide_is_found_and_shows_what_the_lab_printed(capsys):
     printed = [run["printed"][0] + "\n" for run in (lab["measured"], lab["others"][0])]
     # The loss is quoted from the studies, and is no measurement of the lab.
     printed[0] = re.sub(r"\(.*\)", f"(loss {loss_range('int2')} in our runs)", printed[0])
+    # Nor is the comment that names the setting, which the planner adds to the line that the lab ran.
+    training = Training(**lab["measured"]["inputs"])
+    line = choose_plan(training, training.samples_per_step)[0].strategy_yaml()
+    assert line.startswith(lab["line"])
+    printed[0] = printed[0].replace(lab["line"], line)
     assert blocks("docs/slow_network.md", "text") == printed
