@@ -111,12 +111,9 @@ def seed_torch(seed: int, devices: Iterable[torch.device]) -> None:
         torch.get_device_module(device).set_rng_state(state, device)
 
 
-def sample_elements(tensor: Tensor, stride: int, first: int = 0) -> Tensor:
-    """Return evenly spaced elements, the same ones in any memory format; they may be a view."""
-    part = tensor.detach().flatten()[first::stride]
-    return part if tensor.is_contiguous() else part.clone()  # frees the flattened copy
-
-
 def sample_about(tensor: Tensor, size: int) -> Tensor:
-    """Sample with an odd stride, which leaves a column of a usual matrix. Checkpoints depend on it."""
-    return sample_elements(tensor, tensor.numel() // size | 1)
+    """Return about ``size`` evenly spaced elements, the same ones in any memory format; they may be a view."""
+    # An odd stride does not stay in one column of a usual matrix. Checkpoints depend on it.
+    stride = tensor.numel() // size | 1
+    part = tensor.detach().flatten()[::stride]
+    return part if tensor.is_contiguous() else part.clone()  # frees the flattened copy

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd.functional.distributed.flat_buffers import elements
-from lightning_sgd.functional.distributed.lr_compensation import Coordinates, products, sample
+from lightning_sgd.functional.distributed.lr_compensation import StridedSample, products, sample
 from lightning_sgd.strategies._weights.parameters import copy_all_, positions
 
 
@@ -28,7 +28,7 @@ class SampledDisplacement:
     def __init__(self, params: Sequence[Tensor]) -> None:
         self._params = list(params)
         self._addresses: list[int] = []
-        self._coordinates: Coordinates | None = None
+        self._coordinates: StridedSample | None = None
         self._begin = self._read()
         self._mixed = [torch.zeros_like(x) for x in self._begin]
         self.release()
@@ -36,7 +36,7 @@ class SampledDisplacement:
     def _read(self) -> list[Tensor]:
         addresses = [elements(x).data_ptr() for x in self._params]
         if self._coordinates is None or addresses != self._addresses:
-            self._coordinates = Coordinates(self._params, self._params)
+            self._coordinates = StridedSample(self._params, self._params)
             self._addresses = addresses
         return [x for _, x in self._coordinates.read()]
 

@@ -41,7 +41,7 @@ def sample_stride(length: int, size: int) -> int:
     return stride
 
 
-class Coordinates:
+class StridedSample:
     """Evenly spaced elements of one tensor per parameter, kept as views so that repeated reads are cheap."""
 
     def __init__(self, values: Sequence[Tensor], params: Sequence[Tensor]) -> None:
@@ -72,8 +72,8 @@ def _select(tensor: Tensor, stride: int, first: int) -> _Selection:
 
 
 def sample(values: Sequence[Tensor], params: Sequence[Tensor]) -> list[tuple[torch.dtype, Tensor]]:
-    """Read the :class:`Coordinates` of some tensors once."""
-    return Coordinates(values, params).read()
+    """Read the :class:`StridedSample` of some tensors once."""
+    return StridedSample(values, params).read()
 
 
 def products(own: Tensor, other: Tensor) -> Tensor:
