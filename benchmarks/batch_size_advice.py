@@ -6,7 +6,6 @@ python -m benchmarks.batch_size_advice /usr/share/datasets/fashion-mnist --outpu
 from __future__ import annotations
 
 import math
-import re
 import statistics
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -22,7 +21,7 @@ from torch.nn.functional import avg_pool2d, cross_entropy
 from torch.utils.data import DataLoader, RandomSampler, TensorDataset
 
 from benchmarks._shared import argument_parser, publish, silence, table_head, table_row
-from lightning_sgd import CriticalBatchSizeMonitor
+from lightning_sgd import CriticalBatchSizeMonitor, Finding
 from lightning_sgd.study.idx import DEBIAN_FOLDER, read_split
 
 NUM_SEEDS, NUM_EVALUATED, WARM_UP, MAX_STEPS = 3, 2048, 10, 4000
@@ -104,8 +103,8 @@ class Sweep:
             self.found[size] = lr, tried[lr]
         return self.found[size]
 
-    def finding(self, size: int) -> str:
-        """Return the monitor's closing message on the tuned run."""
+    def finding(self, size: int) -> Finding:
+        """Return the monitor's finding on the tuned run."""
         (lr, steps), monitor = self.best(size), CriticalBatchSizeMonitor(save_figure=False)
         sampler = RandomSampler(self.data, replacement=True, num_samples=size * MAX_STEPS)
         loader = DataLoader(self.data, size, sampler=sampler, collate_fn=lambda batch: batch)
@@ -113,7 +112,7 @@ class Sweep:
             ("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False
         )
         Trainer(max_steps=int(steps), callbacks=[monitor], **quiet).fit(self.model(lr, 0), loader)
-        return monitor.describe_findings()
+        return monitor.findings[0]
 
     def rows(self) -> Iterator[list[str]]:
         """Yield the advice at each batch size, beside what the sweep found."""
@@ -121,17 +120,21 @@ class Sweep:
         steps = torch.tensor([self.best(size)[1] for size in self.sizes]).log()
         fit = least_squares(lambda x: x[0] + (math.exp(x[1]) / sizes).log1p() - steps, [3, 3])
         for size in self.sizes[: self.num_monitored]:
-            text = self.finding(size)
-            scale = re.search(r"scale (\S+) samples|(at least [^,]+?)[,.] ", text)
+            finding = self.finding(size)
+            values = finding.values
             row = [f"{self.name}, {self.optimizer}", f"{math.exp(fit.x[1]):.0f}", str(size)]
-            row.append(scale[1] or scale[2] if scale else "unbounded")
-            if advice := re.search(r"size (\d+) would take about (\S+) .* (\S+) times the l", text):
-                lr, num = (
-                    a / b for a, b in zip(self.best(int(advice[1])), self.best(size), strict=True)
-                )
-                yield [*row, advice[1], advice[2], f"{num:.2g}", advice[3], f"{lr:.2g}"]
+            if values.get("high") is not None:
+                row.append(f"{values['noise_scale']:.3g}")
+            elif values.get("low"):
+                row.append(f"at least {values['low']:.3g} samples")
             else:
-                yield [*row, "keep" if "Keep" in text else "none", "", "", "", ""]
+                row.append("unbounded")
+            if advised := values.get("advised_batch_size"):
+                lr, num = (a / b for a, b in zip(self.best(advised), self.best(size), strict=True))
+                factors = values["steps_factor"], num, values["lr_factor"], lr
+                yield [*row, str(advised), *(f"{factor:.2g}" for factor in factors)]
+            else:
+                yield [*row, "keep" if finding.severity == "ok" else "none", "", "", "", ""]
 
 
 def main() -> None:

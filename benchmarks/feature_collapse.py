@@ -225,7 +225,7 @@ def run(module: LightningModule, steps: int, **settings: Any) -> Result:
     )
     seconds, metrics = spent["fit"] - total, trainer.callback_metrics
     layers = [each for each in features.latest().values() if each.origin > DATA]
-    said = monitor.describe_end(trainer, module)
+    said = monitor.findings[0].summary
     cells = (
         f"{fmean(losses.values):.2f}",
         f"{metrics['rank/effective_rank']:.1f}",

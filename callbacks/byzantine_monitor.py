@@ -15,10 +15,18 @@ from torch import Tensor
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
 from lightning_sgd._run._message import detail
+from lightning_sgd._run.finding import (
+    Finding,
+    capitalized,
+    sentences,
+    with_advice,
+    with_caveat,
+)
 from lightning_sgd._run.protocols import Faults, ReportsAggregation, StepReport
 from lightning_sgd._system.terminal import printable
 from lightning_sgd._tensors._rendezvous import meet
 from lightning_sgd._tensors.distributed import gather_texts
+from lightning_sgd.callbacks._monitoring.messages import not_measured
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.functional.robust.rejections import (
     DEVIATIONS,
@@ -232,7 +240,7 @@ class ByzantineMonitor(Monitor):
             return ""
         return f"nothing to measure with {type(trainer.strategy).__name__}; use ByzantineStrategy."
 
-    def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Describe what is measured."""
         alarm = ""
         if self.alarm_share is not None:
@@ -242,11 +250,11 @@ class ByzantineMonitor(Monitor):
         unit = self._unit.replace("_", "-")
         return f"weight, distance and rejections of each {unit}" + detail(alarm)
 
-    def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Return which workers stand out, and why."""
         tally, shares = self.tally, self.tally.shares()
         if not (shares and _reports(trainer)):
-            return "no step showed whether a worker was rejected."
+            return [not_measured("no step showed whether a worker was rejected.")]
         said = {w: f"sent gradients that were {x}" for w, x in _faults(trainer).suspects().items()}
         for worker in tally.outliers():
             share = _percent(shares[worker])
@@ -256,17 +264,50 @@ class ByzantineMonitor(Monitor):
             included[worker] = (
                 f"was farther from the aggregate than {_percent(nearer)} of the others"
             )
-        if found := {self._name(worker): text for worker, text in (said | included).items()}:
-            return _listed(found) + f". {_advice(trainer) if included else ADVICE}"
+        if found := said | included:
+            return [self._name_faulty(found, _advice(trainer) if included else ADVICE)]
+        return [self._clear_workers(trainer, shares)]
+
+    def _name_faulty(self, evidence: dict[int, str], action: str) -> Finding:
+        """Give the evidence on the first worker in the summary, which only names the next few."""
+        first, *others = evidence
+        named = [self._name(worker) for worker in others[:3]]
+        if len(others) > 3:
+            named.append(f"{len(others) - 3} more")
+        also = f", and also {', '.join(named)}" if others else ""
+        details = (f"{capitalized(self._name(worker))} {evidence[worker]}." for worker in others)
+        verdict = "workers look faulty" if others else "a worker looks faulty"
+        return Finding(
+            severity="warning",
+            code="faulty_workers",
+            summary=f"{verdict}: {self._name(first)} {evidence[first]}{also}.",
+            action=action,
+            details=sentences(*details),
+            values={"workers": sorted(evidence)},
+        )
+
+    def _clear_workers(self, trainer: Trainer, shares: list[float]) -> Finding:
+        """Say that no worker stands out, if enough of them were compared often enough."""
         if len(shares) < 3:
-            return "distances cannot single out a worker among fewer than three."
-        num_compared = max(self._num_compared, tally.num_measured)
+            summary = "distances cannot single out a worker among fewer than three."
+            return Finding(severity="info", code="workers_inconclusive", summary=summary)
+        num_compared = max(self._num_compared, self.tally.num_measured)
         if num_compared < (enough := max(ENOUGH_STEPS, round(3 / (1 - _faults(trainer).beta)))):
-            why = f" It could compare {num_compared} of the steps, too few to show a difference."
-            why = self.too_few(trainer, num_compared, enough) if tally.num_measured else why
-            return "the workers cannot be judged." + why
-        rejections = f"; none was rejected in more than {_percent(max(shares))}" * any(shares)
-        return f"no worker stands out in the {num_compared} steps compared{rejections}."
+            summary = "the workers cannot be judged."
+            finding = Finding(severity="info", code="workers_inconclusive", summary=summary)
+            if self.tally.num_measured:
+                return with_advice(finding, self.too_few(trainer, num_compared, enough))
+            why = f"It could compare {num_compared} of the steps, too few to show a difference."
+            return with_caveat(finding, why)
+        summary = f"no worker stands out in the {num_compared} steps compared"
+        if any(shares):
+            summary += f"; none was rejected in more than {_percent(max(shares))}"
+        return Finding(
+            severity="ok",
+            code="no_faulty_worker",
+            summary=f"{summary}.",
+            values={"num_workers": len(shares), "num_steps": num_compared},
+        )
 
     def _name(self, worker: int) -> str:
         if self._unit == "micro_batch":
@@ -323,14 +364,6 @@ def _per_unit(report: StepReport | None, num_units: int) -> float:
 
 def _of_units(values: Tensor | None, num_units: int) -> list[float]:
     return [math.nan] * num_units if values is None else by_rank(values.tolist(), num_units)
-
-
-def _listed(findings: dict[str, str]) -> str:
-    """Join the findings by worker; the terminal shows the first, and only names the next few."""
-    first, *others = (f"{name} {text}" for name, text in findings.items())
-    names = [*list(findings)[1:4], *[f"{len(findings) - 4} more"] * (len(findings) > 4)]
-    rest = detail(f", {', '.join(others)}", f", and also {', '.join(names)}")
-    return first + rest if others else first
 
 
 def _percent(share: float) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import astuple
+from dataclasses import astuple, replace
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeAlias
 
 from lightning.pytorch import LightningModule, Trainer
@@ -13,13 +13,18 @@ from torch.optim import SGD, Adam, AdamW
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
-from lightning_sgd._run._message import action, detail, returns_str
+from lightning_sgd._run.finding import (
+    Finding,
+    sentences,
+    with_advice,
+)
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd._tensors.samples import has_plain_batches, loader_batch_size
 from lightning_sgd.callbacks._monitoring.extra_batches import can_draw, draws_from_all_rows
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
+from lightning_sgd.callbacks._monitoring.messages import not_measured
 from lightning_sgd.callbacks._monitoring.recorders._example_source import ASSUMPTION, Examples
 from lightning_sgd.callbacks._monitoring.recorders.noise_recorder import NoiseRecorder
 from lightning_sgd.callbacks._monitoring.step_monitor import FREE_SECONDS, Source, StepMonitor
@@ -225,24 +230,45 @@ class CriticalBatchSizeMonitor(StepMonitor):
         self._advance_window(sample.step, list(sample.layers))
         return self._record(sample.step, noises)
 
-    def describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return how many gradients are collected."""
-        return "noise scale from " + super().describe_sample(trainer, pl_module)
+        return "noise scale from " + super()._describe_sample(trainer, pl_module)
 
-    def describe_findings(self) -> str:
-        """Return the noise scale, and the batch size that follows from it."""
+    def _interpret_history(self) -> list[Finding]:
+        """Return the batch size that follows from the noise scale."""
         if (scale := self.noise_scale) is None:  # its source was rejected, and no other followed
-            return "no valid noise scale." + action(" Use `accumulate_grad_batches=2`.")
+            return [
+                not_measured("no valid noise scale.", action="Use `accumulate_grad_batches=2`.")
+            ]
         times = self.times[-len(self._looks[""]) :]
-        found = describe_noise_scale(scale, times) + ASSUMPTION * self._is_per_example
+        size = self.batch_of_step
+        found = describe_noise_scale(scale)
+        if self._is_per_example:
+            found += ASSUMPTION
+
         # The noise scale of the initial weights is far below that of later steps.
         if times[0] == 0 and len(times) < ENOUGH_LOOKS:
-            return f"{found}."
-        advice = recommend_batch_size(scale, self.batch_of_step, self._rule)
-        size = self.batch_of_step
-        if size is not None and (math.isinf(scale.high) or _advised(scale, size) is None):
-            advice += action(f" For a narrower interval, {self.more_gradients()}.")
-        return found + advice
+            finding = _inconclusive(f"too early to recommend a batch size: {found}.")
+        elif size is None:
+            finding = _inconclusive(f"the batch size is unknown: {found}.", _MEANING)
+        else:
+            finding = judge_batch_size(scale, size, self._rule, found)
+            if math.isinf(scale.high) or _advised(scale, size) is None:
+                finding = with_advice(finding, f"For a narrower interval, {self.more_gradients()}.")
+
+        when = (
+            f"at step {times[-1]}" if len(times) == 1 else f"over steps {times[0]} to {times[-1]}"
+        )
+        details = sentences(f"It was measured {when}.", finding.details)
+        values = {
+            "noise_scale": scale.value,
+            "low": scale.low,
+            "high": scale.high,
+            "batch_size": size,
+            "step": times[-1],
+            **finding.values,
+        }
+        return [replace(finding, details=details, values=values)]
 
     def plot(self) -> Figure:
         """Draw the noise scale over time, and the cost of a batch size in steps and in samples.
@@ -366,51 +392,70 @@ class CriticalBatchSizeMonitor(StepMonitor):
         return samples_per_step(trainer, size)
 
 
-@returns_str
-def describe_noise_scale(scale: NoiseScale, times: Sequence[int]) -> str:
-    """Return the noise scale with its interval, or its lower bound alone, and the steps at which it was measured."""
-    when = f"at step {times[-1]}" if len(times) == 1 else f"over steps {times[0]} to {times[-1]}"
-    if math.isinf(scale.high):
-        bound = (
-            f"at least {scale.low:.3g} samples"
-            if scale.low > 0
-            else "with an unbounded confidence interval"
+def describe_noise_scale(scale: NoiseScale) -> str:
+    """Return the noise scale with its interval, or its lower bound alone."""
+    if not math.isinf(scale.high):
+        return (
+            f"noise scale {scale.value:.3g} samples (between {scale.low:.3g} and {scale.high:.3g})"
         )
-        return f"noise scale {when}, {bound}"
-    interval = f"between {scale.low:.3g} and {scale.high:.3g}"
-    return f"noise scale {scale.value:.3g} samples ({interval})" + detail(f" {when}")
+    if scale.low > 0:
+        return f"noise scale at least {scale.low:.3g} samples"
+    return "noise scale with an unbounded confidence interval"
 
 
-@returns_str
-def recommend_batch_size(scale: NoiseScale, batch_size: int | None, rule: _Rule = None) -> str:
-    """Return which batch size the noise scale supports; continues :func:`describe_noise_scale`.
+def judge_batch_size(scale: NoiseScale, batch_size: int, rule: _Rule, found: str) -> Finding:
+    """Return which batch size the noise scale supports.
 
     Args:
         scale: The noise scale over the last measurements.
-        batch_size: Samples of a step; ``None`` where that is not known.
+        batch_size: Samples of a step.
         rule: The optimizer whose rule for the learning rate is named.
+        found: The noise scale in words.
 
     Example:
-        >>> print(recommend_batch_size(NoiseScale(956.0, 142.0, math.inf), 32, "Adam").split(". ")[-1])
-        Batch size 128 would take about 0.39 times the steps, at 2 times the learning rate (square-root rule for Adam).
+        >>> judge_batch_size(NoiseScale(956.0, 142.0, math.inf), 32, "Adam", "at least 142").action
+        'Batch size 128 would take about 0.39 times the steps, at 2 times the learning rate.'
     """
-    if batch_size is None:
-        return f". {_MEANING}"
     if (advised := _advised(scale, batch_size)) is None:
-        return ". That is too uncertain to recommend a batch size."
+        return _inconclusive(f"too uncertain to recommend a batch size: {found}.")
     other, critical = advised
     if other == batch_size:
-        return "." + detail(f" {_MEANING}") + action(f" Keep the batch size of {batch_size}.")
+        summary = f"the batch size of {batch_size} fits the gradient noise: {found}."
+        return Finding(severity="ok", code="batch_size_fits", summary=summary, details=_MEANING)
+
+    is_larger = other > batch_size
     steps = steps_ratio(critical, batch_size, other)
-    lr = {
-        "SGD": f", at {'up to ' * (other > batch_size)}{1 / steps:.2g} times the learning rate",
-        "Adam": f", at {math.sqrt(other / batch_size):.2g} times the learning rate",
-        None: "",
-    }[rule]
-    side = "above" if other > batch_size else "far below"
-    price = action(f" Batch size {other} would take about {steps:.2g} times the steps{lr}")
-    price += detail(" (square-root rule for Adam)" * (rule == "Adam")) + "."
-    return f", {side} the batch size of {batch_size}." + detail(f" {_MEANING}") + price
+    action = f"Batch size {other} would take about {steps:.2g} times the steps"
+    details = _MEANING
+    lr_factor = None
+    if rule == "SGD":
+        lr_factor = 1 / steps
+        bound = "up to " if is_larger else ""
+        action += f", at {bound}{lr_factor:.2g} times the learning rate"
+    elif rule == "Adam":
+        lr_factor = math.sqrt(other / batch_size)
+        action += f", at {lr_factor:.2g} times the learning rate"
+        details += " The learning rate follows the square-root rule for Adam."
+    if is_larger:
+        code = "larger_batch"
+        verdict = f"a batch above {batch_size} saves steps"
+    else:
+        code = "smaller_batch"
+        verdict = f"a batch below {batch_size} saves samples"
+    return Finding(
+        severity="info",
+        code=code,
+        summary=f"{verdict}: {found}.",
+        action=f"{action}.",
+        details=details,
+        values={"advised_batch_size": other, "steps_factor": steps, "lr_factor": lr_factor},
+    )
+
+
+def _inconclusive(summary: str, details: str = "") -> Finding:
+    return Finding(
+        severity="info", code="batch_size_inconclusive", summary=summary, details=details
+    )
 
 
 def _advised(scale: NoiseScale, batch_size: int) -> tuple[int, float] | None:

@@ -9,6 +9,11 @@ from typing import ClassVar
 from lightning.pytorch import LightningModule, Trainer
 
 from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._run.finding import (
+    Finding,
+    result,
+)
+from lightning_sgd.callbacks._monitoring.messages import not_measured
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.optimizers.ml_bfgs.block import CurvatureStats
 from lightning_sgd.optimizers.ml_bfgs.ml_bfgs import MLBFGS
@@ -96,7 +101,7 @@ class CurvatureMonitor(Monitor):
         names = ", ".join(type(optimizer).__name__ for optimizer in trainer.optimizers)
         return f"nothing to measure with {names or 'no optimizer'}; use MLBFGS."
 
-    def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Describe what is measured."""
         optimizer = _optimizer(trainer)
         if optimizer is None:
@@ -104,22 +109,19 @@ class CurvatureMonitor(Monitor):
         first = min(2 * group["curvature_every_n_steps"] for group in optimizer.param_groups)
         return f"curvature pairs and directions of MLBFGS, whose first pair comes with step {first}"
 
-    def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Return how many pairs were found and used."""
         stats = _stats(trainer)
         if stats is None:
-            return "no MLBFGS step was taken."
+            return [not_measured("no MLBFGS step was taken.")]
         if not stats.num_pairs:
-            return (
-                "training ended before the first pair of curvature vectors, so MLBFGS acted as SGD with momentum. "
-                "Set a smaller `curvature_every_n_steps`."
-            )
+            summary = "training ended before the first pair of curvature vectors, so MLBFGS acted as SGD with momentum."
+            return [not_measured(summary, action="Set a smaller `curvature_every_n_steps`.")]
         found = f"{stats.num_pairs} pairs, {stats.num_negative} of negative curvature, {stats.num_skipped} skipped"
         if math.isnan(stats.norm_ratio):  # the last step had no direction of its own
-            return f"{found}."
-        return (
-            f"{found}; the last direction was {stats.norm_ratio:.3g} times as long as the gradient."
-        )
+            return [result(f"{found}.")]
+        length = f"the last direction was {stats.norm_ratio:.3g} times as long as the gradient"
+        return [result(f"{found}; {length}.")]
 
 
 def _optimizer(trainer: Trainer) -> MLBFGS | None:

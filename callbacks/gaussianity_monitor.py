@@ -14,7 +14,14 @@ from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
-from lightning_sgd._run._message import action, detail, returns_str
+from lightning_sgd._run._message import detail
+from lightning_sgd._run.finding import (
+    Finding,
+    full_text,
+    result,
+    with_advice,
+    with_details,
+)
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector, GradientSource
 from lightning_sgd.callbacks._monitoring.gradient_monitor import GradientMonitor
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
@@ -218,24 +225,23 @@ class GaussianityMonitor(GradientMonitor):
             )
         return super().obstacle(trainer, pl_module)
 
-    def describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return how many gradients are collected, and how many directions tested."""
         tests = self.settings.num_directions
         num = min(tests, self.collector.coordinates(pl_module).num_coordinates)
-        collected = super().describe_sample(trainer, pl_module)
+        collected = super()._describe_sample(trainer, pl_module)
         tested = detail(f", {tests} random directions and {num} coordinates tested")
         return detail("", "tests ") + collected + tested
 
-    def describe_findings(self) -> str:
+    def _interpret_history(self) -> list[Finding]:
         """Return the verdict with its reason, and since when it holds."""
-        found = self.history.describe(self.settings)
+        finding = self.history._finding(self.settings)
         if self.history.verdicts[-1] == "not Gaussian":
-            return found + action(" TailIndexMonitor shows whether it is heavy-tailed.")
-        if self.size < self.schedule.sizes.full:
-            advice = f"more power, {self.more_gradients()}."
-            full = f" The test used {self.size} gradients; for {advice}"
-            return found + action(full, f" For {advice}")
-        return found
+            finding = with_advice(finding, "TailIndexMonitor shows whether it is heavy-tailed.")
+        elif self.size < self.schedule.sizes.full:
+            finding = with_details(finding, f"The test used {self.size} gradients.")
+            finding = with_advice(finding, f"For more power, {self.more_gradients()}.")
+        return [finding]
 
     def plot(self) -> Figure:
         """Draw a QQ plot of the last measurement, and the fraction of rejected directions over time.
@@ -293,30 +299,26 @@ class GaussianityHistory(TimeSeries):
             "coordinate": found.coordinate.num_directions,
         }
 
-    @returns_str
     def describe(self, settings: GaussianitySettings) -> str:
         """Return the last verdict with its reason, and when noise was not Gaussian."""
-        when = f" (step {self.times[-1]}, batch size {self.tested['batch_size']})"
-        begin = VERDICTS[self.verdicts[-1]] + detail(when)
+        return full_text([self._finding(settings)])
+
+    def _finding(self, settings: GaussianitySettings) -> Finding:
+        verdict = VERDICTS[self.verdicts[-1]]
+        when = f"step {self.times[-1]}, batch size {self.tested['batch_size']}"
         if math.isnan(self.values["rejected"][-1]):
-            return begin + "." + detail(self._past())
+            return result(f"{verdict}.", details=f"It was tested at {when}.{self._past()}")
         random = self._share("random", "random directions", "")
         single = self._share("coordinate", "coordinates", "coordinate_")
-        sparse = ""
+        details = f"At {when}, normality is rejected at the {settings.level:.2g} level for {random} and {single}."
         if self.sparse_fraction > settings.level:
-            sparse = (
+            details += (
                 f" Gradients are sparse: {self.sparse_fraction:.0%} of the coordinates are zero in most batches, "
                 "which alone fails the test by coordinate."
             )
-        rejected = f"normality is rejected at the {settings.level:.2g} level"
-        cause = (
-            " (sparse gradients)"
-            if sparse and self.verdicts[-1] == "Gaussian on random directions only"
-            else ""
-        )
-        return begin + detail(
-            f": {rejected} for {random} and {single}.{sparse}{self._past()}", f"{cause}."
-        )
+            if self.verdicts[-1] == "Gaussian on random directions only":
+                verdict += " (sparse gradients)"
+        return result(f"{verdict}.", details=details + self._past())
 
     def _share(self, family: str, what: str, prefix: str) -> str:
         names = (f"{prefix}{name}" for name in ("rejected", "limit", "p_value"))

@@ -15,9 +15,16 @@ from lightning_sgd._inputs._errors import foreign_code
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, warn_outside_intended_use
 from lightning_sgd._run._message import detail
+from lightning_sgd._run.finding import (
+    Finding,
+    result,
+    with_advice,
+    with_caveat,
+)
 from lightning_sgd._run.protocols import GivesVotes, refuse_cut_gradients
 from lightning_sgd._tensors.distributed import reduce_mean
 from lightning_sgd._tensors.shards import full_tensor, refuse_flattened_model
+from lightning_sgd.callbacks._monitoring.messages import not_measured
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.functional.step_size.biased_sgd import BiasedSGDProblem, expect_problem
 from lightning_sgd.functional.step_size.biased_sgd_plan import biased_sgd_floor
@@ -186,7 +193,7 @@ class GradientErrorMonitor(Monitor):
             return None
         return fit_error_model(self.grad_sq, self.err_sq, self.problem, self.quantile)
 
-    def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return the compressor and the number of parameters."""
         params = [param for param in pl_module.parameters() if param.requires_grad]
         what = f"error of {self._name} on the gradients of"
@@ -196,7 +203,7 @@ class GradientErrorMonitor(Monitor):
             )
         return f"{what} {sum(param.numel() for param in params)} parameters"
 
-    def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Return the error model, and what follows from it."""
         model = self.error_model()
         overflows = (
@@ -204,7 +211,8 @@ class GradientErrorMonitor(Monitor):
         )
         few = "" if len(self.grad_sq) == self.window else self.too_few(trainer, len(self.grad_sq))
         if model is None:
-            return "no gradient was measured." + (overflows or few)
+            finding = not_measured(f"no gradient was measured.{overflows}")
+            return [finding if overflows else with_advice(finding, few)]
         kinds = zip(("a relative", "an absolute"), model, strict=True)
         errors = [f"{kind} error of {error:.4g}" for kind, error in kinds if error]
         num = len(self.grad_sq)
@@ -212,11 +220,13 @@ class GradientErrorMonitor(Monitor):
         found = (
             f"{self._name} leaves {' and '.join(errors) or 'no error'} on the {gradients} measured"
         )
-        found += detail(f", cosine {self.last_cosine:.6f} on the last one") + "." + few + overflows
+        details = f"The last one has cosine {self.last_cosine:.6f} with its compressed form."
+        finding = result(f"{found}.{overflows}", details=details)
         if self.problem is None or few:
-            return found
+            return [with_advice(finding, few)]
         floor = biased_sgd_floor(self.problem, *model)
-        return found + f" Plain SGD is guaranteed to come within a squared distance of {floor:.4g}."
+        bound = f"Plain SGD is guaranteed to come within a squared distance of {floor:.4g}."
+        return [with_caveat(finding, bound)]
 
     def state_dict(self) -> dict[str, Any]:
         """Return the last measurements, and the state of the schedule."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import torch
 from lightning.pytorch import LightningModule, Trainer
@@ -13,12 +13,16 @@ from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
-from lightning_sgd._run._message import action, detail
+from lightning_sgd._run.finding import (
+    Finding,
+    with_advice,
+    with_details,
+)
 from lightning_sgd._tensors.distributed import gather_texts
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector
 from lightning_sgd.callbacks._monitoring.gradient_monitor import has_diverged
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
-from lightning_sgd.callbacks._monitoring.norm_findings import Clipping, describe_divergence
+from lightning_sgd.callbacks._monitoring.norm_findings import Clipping, divergence_finding
 from lightning_sgd.callbacks._monitoring.recorders.gradient_window import NUM_STEPS, GradientWindow
 from lightning_sgd.callbacks._monitoring.step_monitor import Source, StepMonitor
 from lightning_sgd.functional.noise.gradient_sample import GradientSample
@@ -43,7 +47,6 @@ NEARLY_GAUSSIAN = 1.8
 """Tails count as heavy below this index."""
 MAX_INDEX = 3.0
 """A larger estimate is no tail index: noise in few coordinates can give any number."""
-ADVICE = {"heavy": "If the loss spikes, set `gradient_clip_val`.", "light": "No action needed."}
 MANY_ZEROS = 0.1
 """The end message mentions zero entries from this fraction on."""
 MAX_RECORDED = 1024
@@ -79,8 +82,9 @@ class TailIndexMonitor(StepMonitor):
           - index of one parameter, with ``log_layers``
 
     A coordinate's index is estimated from the batches in which its gradient is nonzero, so sparse gradients, as of
-    embeddings, do not bias it. They do bias the pooled indices. The attribute ``verdict`` is ``stable``,
-    ``finite variance`` or ``undecided``, and a figure shows the stability profile.
+    embeddings, do not bias it. They do bias the pooled indices. ``findings`` says whether the tails are heavy.
+    The attribute ``verdict`` classifies only the stability profile, which a figure shows: as ``stable``, even if α is
+    nearly 2, as ``finite variance`` or as ``undecided``.
 
     By default it also follows the gradient norm before clipping. The closing message lists its spikes, names a
     value for ``gradient_clip_val``, says if most steps were clipped, and gives the step of a divergence.
@@ -208,67 +212,75 @@ class TailIndexMonitor(StepMonitor):
             values["coordinate_error"] = math.nan
         return {f"tail_index/{name}": value for name, value in values.items()}
 
-    def describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Name the source."""
-        return "tail index from " + super().describe_sample(trainer, pl_module)
+        return "tail index from " + super()._describe_sample(trainer, pl_module)
 
-    def describe_findings(self) -> str:
-        """Return how heavy the tails are, the index behind that finding, and what to do."""
-        last = self.history.latest()
-        alpha, error, zeros = last["coordinate"], last["coordinate_error"], last["zero_fraction"]
-        finding, tails = self._interpret(alpha, error)
-        advice: str = action(
-            f" {ADVICE[tails]}" if tails else f" For more gradients, {self.more_gradients()}."
-        )
-        sparse = ""
-        if zeros >= MANY_ZEROS:
-            sparse = f" Gradients are sparse ({zeros:.0%} zeros), which biases `tail_index/pooled*` but not this index."
-        index = describe_index(alpha, error)
-        if clipping := self._describe_clipping(is_heavy=tails == "heavy"):
-            advice = detail(advice) + clipping if tails is None else clipping
-        when = detail(f" at step {self.times[-1]}")
-        return f"{finding}: {index}" + when + " (Gaussian: 2, Cauchy: 1)." + detail(sparse) + advice
+    def _interpret_history(self) -> list[Finding]:
+        """Return how heavy the tails are, and what each optimizer's norms say about clipping."""
+        tails = self._judge_tails()
+        findings = []
+        precautions = []
+        for index, norms in sorted(self.gradient_norms.items()):
+            of = f" of optimizer {index}" if len(self.gradient_norms) > 1 else ""
+            if finding := self._clipping.judge(norms, index, of):
+                findings.append(finding)
+            elif precaution := self._clipping.precaution(norms, of):
+                precautions.append(precaution)
+        if tails.code == "heavy_tails" and self._clipping.is_possible:
+            if not (findings or precautions):
+                precautions = ["If the loss spikes, set `gradient_clip_val`."]
+            for precaution in dict.fromkeys(precautions):
+                tails = with_advice(tails, precaution)
+        if (recorder := self.recorder) and recorder.num_recorded < recorder.num_steps:
+            tails = with_details(tails, "Some steps were not read; `max_overhead=None` reads all.")
+        return [tails, *findings]
 
-    def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Return when training diverged, or else what was found, given how the run clips."""
         self._clipping = Clipping.of(trainer)
         failed = [each for each in self.gradient_norms.values() if each.failed_at is not None]
         if failed and has_diverged(pl_module):
             first = min(failed, key=lambda norms: norms.failed_at or 0)
-            return describe_divergence(first, len(trainer.optimizers))
-        return super().describe_end(trainer, pl_module)
+            return [divergence_finding(first, len(trainer.optimizers))]
+        return super()._make_findings(trainer, pl_module)
 
-    def _describe_clipping(self, is_heavy: bool) -> str:
-        """Return what each optimizer's norms say about clipping."""
-        said, histories = "", self.gradient_norms
-        for index, norms in sorted(histories.items()):
-            of = f" of optimizer {index}" if len(histories) > 1 else ""
-            said += self._clipping.describe(norms, index, of, is_heavy)
-        if said and (recorder := self.recorder) and recorder.num_recorded < recorder.num_steps:
-            said += detail(" Some steps were not read; `max_overhead=None` reads all.")
-        return said
+    def _judge_tails(self) -> Finding:
+        last = self.history.latest()
+        alpha = last["coordinate"]
+        error = last["coordinate_error"]
+        verdict, code = self._interpret(alpha, error)
+        details = f"It was measured at step {self.times[-1]}."
+        if (zeros := last["zero_fraction"]) >= MANY_ZEROS:
+            details += f" Gradients are sparse ({zeros:.0%} zeros),"
+            details += " which biases `tail_index/pooled*` but not this index."
+        finding = Finding(
+            severity="ok" if code == "light_tails" else "info",
+            code=code,
+            summary=f"{verdict}: {describe_index(alpha, error)} (Gaussian: 2, Cauchy: 1).",
+            details=details,
+            values={"alpha": _index_or_nan(alpha), "standard_error": error, "step": self.times[-1]},
+        )
+        if code == "tails_inconclusive":
+            return with_advice(finding, f"For more gradients, {self.more_gradients()}.")
+        return finding
 
-    def _interpret(
-        self, alpha: float, error: float
-    ) -> tuple[str, Literal["heavy", "light"] | None]:
-        """Return the finding that follows from the printed estimate, and the kind of tails if it is certain."""
+    def _interpret(self, alpha: float, error: float) -> tuple[str, str]:
+        """Return the verdict that follows from the printed estimate, in words and as a code."""
         is_below_two = alpha + SIGMAS * error < 2
         if alpha - 2 * error >= NEARLY_GAUSSIAN:
             tails = "has nearly Gaussian tails" if is_below_two else "shows no heavy tails"
-            return f"gradient noise {tails}", "light"
+            return f"gradient noise {tails}", "light_tails"
         if 0 < alpha < NEARLY_GAUSSIAN and is_below_two:
             kind = (
                 "heavy, α-stable tails"
                 if self.verdict == "stable"
                 else "heavier tails than a Gaussian"
             )
-            return f"gradient noise has {kind}", "heavy"
-        finding = (
-            "gradient noise may have heavy tails"
-            if 0 < alpha < NEARLY_GAUSSIAN
-            else "the result is inconclusive"
-        )
-        return finding, None
+            return f"gradient noise has {kind}", "heavy_tails"
+        if 0 < alpha < NEARLY_GAUSSIAN:
+            return "gradient noise may have heavy tails", "tails_inconclusive"
+        return "the tail index is inconclusive", "tails_inconclusive"
 
     def plot(self) -> Figure:
         """Draw the index over time, and the stability profiles of the last measurement.

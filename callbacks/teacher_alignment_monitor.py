@@ -14,11 +14,16 @@ from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import Words, expect
-from lightning_sgd._run._message import detail
+from lightning_sgd._run.finding import (
+    Finding,
+    diverged,
+    result,
+    with_details,
+)
 from lightning_sgd._tensors.distributed import reduce_sum
 from lightning_sgd._tensors.shards import free_gathered_weights, full_tensor, refuse_flattened_model
-from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
+from lightning_sgd.callbacks._monitoring.messages import not_measured
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.functional.layers import is_transposed_linear, plain_name
 from lightning_sgd.functional.spectra.weight_matrices import (
@@ -180,33 +185,33 @@ class TeacherAlignmentMonitor(Monitor):
         self.angles.add(trainer.global_step, {str(j): angle for j, angle in enumerate(angles)})
         return values
 
-    def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return what is compared with what."""
         num_students, num_teachers = self._layer.shape[0], len(self._reference)
         return f"angles of the {num_students} neurons of `{self._layer.name}` to the {num_teachers} of {self._source}"
 
-    def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Return how the largest angle changed, and how many teachers are covered."""
         if not self.summary.times:
-            return "no measurements were recorded."
+            return [not_measured("no measurements were recorded.")]
         angles = self.summary.values[f"{KEY}/max_angle"]
         covered = self.summary.latest()[f"{KEY}/covered"]
         if math.isnan(angles[-1]):
-            return (
-                f"at step {self.summary.times[-1]} the weights of `{self._layer.name}` were not finite. "
-                "Try a lower learning rate."
-            )
-        return (
+            step = self.summary.times[-1]
+            summary = f"training diverged: at step {step} the weights of `{self._layer.name}` were not finite."
+            return [diverged(summary, action="Try a lower learning rate.", step=step)]
+        summary = (
             f"the largest angle to {self._source} went from {angles[0]:.3g} to {angles[-1]:.3g} rad at step "
             f"{self.summary.times[-1]}; {100 * covered:.0f}% of its {len(self._reference)} neurons are matched "
             f"within {self.angle_threshold:g} rad."
-        ) + detail(self.too_few(trainer, len(angles)))
+        )
+        return [with_details(result(summary), self.too_few(trainer, len(angles)))]
 
     def publish(self, trainer: Trainer) -> str:
         """Publish the figure of the angles."""
         if not self.save_figure or not self.angles.times:
             return ""
-        return publish_if_possible(trainer, self._draw, KEY, f"{KEY}/angles")
+        return self._publish_figure(trainer, self._draw, KEY, f"{KEY}/angles")
 
     def plot(self) -> Figure:
         """Draw the angle of every student to its teacher, by optimizer step.

@@ -15,7 +15,13 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import Words, expect, expect_one_of, expect_whole
-from lightning_sgd._run._message import action, detail
+from lightning_sgd._run._message import detail
+from lightning_sgd._run.finding import (
+    Finding,
+    result,
+    with_advice,
+    with_details,
+)
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors._rendezvous import collective
 from lightning_sgd._tensors.batches import find_continuous_inputs, value_at
@@ -29,10 +35,10 @@ from lightning_sgd.callbacks._monitoring.extra_batches import (
     seed_transforms,
     side_effect_free,
 )
-from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks._monitoring.forward_cost import seconds_per_sample
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
 from lightning_sgd.callbacks._monitoring.look_schedule import Sizes
+from lightning_sgd.callbacks._monitoring.messages import not_measured
 from lightning_sgd.callbacks._monitoring.module_state import training_devices
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.functional.classification import expect_layout
@@ -255,7 +261,7 @@ class TitrationMonitor(Monitor):
             return f"the validation loader chooses or prepares its samples itself; {remedy}"
         return self._unsupported
 
-    def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return what gets how much noise."""
         what = "validation samples" if self.probes == "validation" else "noise images"
         low, high = min(self.settings.sigmas), max(self.settings.sigmas)
@@ -264,33 +270,35 @@ class TitrationMonitor(Monitor):
             f"{len(self.settings.sigmas)} levels from {low:g} to {high:g} standard deviations"
         )
 
-    def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Describe the top class under strong noise, and the model's sensitivity to noise."""
-        if self.curve is None:
-            return "no response to noise was measured." + self.too_few(trainer, 0)
-        curve, few = self.curve, self.too_few(trainer, len(self.history.times))
-        begin = f"at step {self.history.times[-1]}"
+    def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+        """Return the top class under strong noise, and the model's sensitivity to noise."""
+        if (curve := self.curve) is None:
+            finding = not_measured("no response to noise was measured.")
+            return [with_advice(finding, self.too_few(trainer, 0))]
+        step = self.history.times[-1]
         sensitive = f"Noise sensitivity: mean score {curve.area:.3f}, the fraction of confidently changed predictions."
         if math.isnan(curve.area):
-            return f"{begin} the predictions of the model were not finite." + detail(few)
-        if math.isnan(curve.low):
-            return (
-                f"{begin}, {curve.num_confident} predictions under strong noise are confident, too few to name a "
-                f"class. {sensitive}"
-            ) + detail(few)
-        found = f"under strong noise {curve.concentration:.0%} of the confident predictions are class {curve.top_class}"
-        interval = f" (95 % interval {curve.low:.0%} to {curve.high:.0%})"
-        lift = f", {curve.lift:.2f} times its frequency among all predictions. {sensitive}"
-        advice = (
-            " Clean models also favor a class: to screen for a backdoor, run `lightning-sgd scan`."
-        )
-        return detail(f"{begin} ") + found + interval + detail(lift, ".") + action(advice) + few
+            finding = result(f"at step {step} the predictions of the model were not finite.")
+        elif math.isnan(curve.low):
+            finding = result(
+                f"at step {step}, {curve.num_confident} predictions under strong noise are confident, too few to name "
+                f"a class. {sensitive}"
+            )
+        else:
+            lift = f"At step {step}, that is {curve.lift:.2f} times its frequency among all predictions."
+            finding = result(
+                f"under strong noise {curve.concentration:.0%} of the confident predictions are class "
+                f"{curve.top_class} (95 % interval {curve.low:.0%} to {curve.high:.0%}).",
+                action="Clean models also favor a class: to screen for a backdoor, run `lightning-sgd scan`.",
+                details=f"{lift} {sensitive}",
+            )
+        return [with_details(finding, self.too_few(trainer, len(self.history.times)))]
 
     def publish(self, trainer: Trainer) -> str:
         """Publish the figure, if there is something to draw."""
         if not self.save_figure or self.curve is None:
             return ""
-        return publish_if_possible(trainer, self.plot, "titration", "titration/curves")
+        return self._publish_figure(trainer, self.plot, "titration", "titration/curves")
 
     def plot(self) -> Figure:
         """Plot the curves of the last measurement, and the predicted classes under strong noise.

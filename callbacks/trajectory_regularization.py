@@ -18,9 +18,12 @@ from lightning_sgd._inputs.validation import expect, is_finite_at_least
 from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._run._message import detail
-from lightning_sgd._run.log import announce
+from lightning_sgd._run.finding import (
+    result,
+)
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.protocols import refuse_cut_gradients
+from lightning_sgd._run.reporter import FindingStore, Reporter, report_findings
 from lightning_sgd.functional.optim.tra import (
     InnerDecay,
     inner_step_size,
@@ -36,7 +39,7 @@ from lightning_sgd.optimizers._tensors import refuse_sharded, refuse_sparse
 
 
 @check_arguments
-class TrajectoryRegularization(TrainerCallback):
+class TrajectoryRegularization(Reporter, TrainerCallback):
     r"""Stabilize small-batch training in stages, each with a proximal pull to its start and a decaying learning rate.
 
     Applies the method of :class:`~lightning_sgd.TRSGD` to any optimizer. A stage has ``inner_steps`` [S] optimizer
@@ -77,6 +80,8 @@ class TrajectoryRegularization(TrainerCallback):
         Small Batch Sizes. IJCAI 2019.
     """
 
+    _message_name = "TrajectoryRegularization"
+
     def __init__(
         self,
         lambda_w: float | None = None,
@@ -98,6 +103,7 @@ class TrajectoryRegularization(TrainerCallback):
         self._restored: list[dict[str, Any]] | None = None
         self._loops: list[InnerLoop] = []
         self._handles: list[RemovableHandle] = []
+        self._finding_store = FindingStore()
 
     @property
     def state_key(self) -> str:
@@ -122,6 +128,7 @@ class TrajectoryRegularization(TrainerCallback):
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Refuse staged optimizers, and sharded parameters and gradients."""
+        self._clear_findings(trainer)
         remedy = "Use TRSGD or TRAdam instead, or a strategy such as `ddp`."
         refuse_cut_gradients(trainer, "TrajectoryRegularization", remedy)
         for optimizer in trainer.optimizers:
@@ -146,7 +153,7 @@ class TrajectoryRegularization(TrainerCallback):
                 loop.optimizer.register_step_pre_hook(before),
                 loop.optimizer.register_step_post_hook(after),
             ]
-        announce(trainer, "TrajectoryRegularization", "start", self._announcement())
+        self._announce_start(trainer, self._announcement())
 
     def on_train_batch_start(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
@@ -172,7 +179,7 @@ class TrajectoryRegularization(TrainerCallback):
         self._release()
         steps = sum(loop.num_steps for loop in self._loops)
         stages = sum(loop.number + (loop.position > 0) for loop in self._loops)
-        announce(trainer, "TrajectoryRegularization", "end", f"{steps} steps in {stages} stages.")
+        report_findings(trainer, self, [result(f"{steps} steps in {stages} stages.")])
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException

@@ -25,7 +25,7 @@ if Path(__file__).with_name("callbacks").is_file():
 
 __version__ = version("lightning-sgd")
 
-__all__ = ["NoEffectWarning", "OutsideIntendedUseWarning"]
+__all__ = ["Finding", "NoEffectWarning", "OutsideIntendedUseWarning"]
 
 if TYPE_CHECKING or not asks_for_text(sys.argv):
     with fast_imports(sys.argv), keeping_rank_zero_logger():
@@ -43,6 +43,7 @@ if TYPE_CHECKING or not asks_for_text(sys.argv):
         )
     from lightning_sgd._compat.restore import restore_old_names as _restore_old_names
     from lightning_sgd._inputs.validation import NoEffectWarning, OutsideIntendedUseWarning
+    from lightning_sgd._run.finding import Finding
     from lightning_sgd.aggregation import *
     from lightning_sgd.callbacks import *
     from lightning_sgd.data import *

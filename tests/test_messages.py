@@ -1,9 +1,9 @@
-"""The terminal shows a finding and one action; ``findings.json`` has the rest."""
+"""The terminal shows the summary and action of each finding; ``findings.json`` has the rest."""
 
 from __future__ import annotations
 
 import json
-from functools import partial
+from functools import partial, wraps
 
 import pytest
 import torch
@@ -25,16 +25,17 @@ from lightning_sgd import (
     StochasticSignStrategy,
     TailIndexMonitor,
 )
-from lightning_sgd._run._message import action, detail, path, returns_str, terminal_lines
+from lightning_sgd._run._message import closing_lines, detail, start_line
+from lightning_sgd._run.finding import diverged, full_text, result
 
 sgd = partial(torch.optim.SGD, lr=0.05)
 
 
 def test_parts_survive_concatenation():
-    message = "a" + detail(" b", " B") + action("") + action(" c.") + (" d" + action(" e."))
-    assert message == "a b c. d e."
-    assert terminal_lines("M", message) == ["M: a B c. d"]
-    assert terminal_lines("M", detail("stored")) == []
+    message = "a" + detail(" b", " B") + (" c" + detail(" d")) + "."
+    assert message == "a b c d."
+    assert start_line("M", message) == "M: a B c."
+    assert start_line("M", detail("stored")) == ""
 
 
 def test_the_tail_index_names_its_source_once(tmp_path, caplog):
@@ -43,12 +44,19 @@ def test_the_tail_index_names_its_source_once(tmp_path, caplog):
     assert "Monitor: tail index from the gradients of the last 64 training steps." in caplog.text
 
 
-def test_a_plain_result_keeps_its_short_form():
-    text = returns_str(
-        lambda: "α = 1.9" + detail(" ± 0.1") + action(". Stop.") + action(" Wait.")
-    )()
-    assert type(text) is str
-    assert terminal_lines("M", f"Mine: {text} Done.") == ["M: Mine: α = 1.9. Stop. Done."]
+def test_a_warning_comes_first_and_a_setting_has_its_own_line():
+    findings = [
+        result("it waits.", action="Try:\nstrategy: x  # y", details="Stored."),
+        diverged("training diverged.", action="Stop."),
+    ]
+    assert closing_lines("M", findings, " Table: a.md") == [
+        "M: warning: training diverged. Stop.",
+        "  It waits. Try:",
+        "  strategy: x  # y",
+    ]
+    assert (
+        full_text(findings) == "training diverged. Stop. It waits. Stored. Try: `strategy: x  # y`."
+    )
 
 
 @pytest.mark.parametrize(
@@ -100,18 +108,20 @@ def test_a_subclass_can_assign_the_recorder(tmp_path):
 
 def test_two_lines_break_between_sentences():
     finding, advice = "word " * 15 + "end.", "Do " + "this " * 10 + "now."
-    assert terminal_lines("M", f"{finding} {advice}") == [f"M: {finding}", f"  {advice}"]
+    assert closing_lines("M", [result(finding, action=advice)]) == [f"M: {finding}", f"  {advice}"]
 
 
 def test_a_path_is_neither_broken_nor_counted():
     file = "/my  runs/" + "long name/" * 30 + "plot.png"
-    assert terminal_lines("M", "found." + path("Figure", file)) == [f"M: found. Figure: {file}"]
+    assert closing_lines("M", [result("found.")], f" Figure: {file}") == [
+        f"M: found. Figure: {file}"
+    ]
 
 
 def test_a_start_message_is_cut_and_a_finding_is_not():
     words = [f"word{number}" for number in range(60)]
-    (start,) = terminal_lines("M", " ".join(words), is_start=True)
-    lines = terminal_lines("M", " ".join(words))
+    start = start_line("M", " ".join(words))
+    lines = closing_lines("M", [result(" ".join(words))])
     assert start.endswith("...")
     assert " ".join(lines).split() == ["M:", *words]
     assert max(map(len, [start, *lines])) <= 118
@@ -150,12 +160,65 @@ def test_the_warning_of_an_idle_monitor_is_not_repeated(tmp_path):
     assert printed == ["GaussianityMonitor: nothing was measured; see the warning."]
 
 
-def test_the_text_of_a_subclass_is_printed(tmp_path):
-    class Mine(RankMonitor):
-        def describe_end(self, trainer, pl_module):
-            return super().describe_end(trainer, pl_module) + " My note."
+@pytest.mark.parametrize(
+    "name",
+    [
+        "announce",
+        "describe_start",
+        "describe_sample",
+        "describe_findings",
+        "describe_end",
+        "conclude",
+        "publish",
+        "too_few",
+    ],
+)
+def test_what_a_subclass_returns_is_printed_whole(tmp_path, caplog, name):
+    returned = []
 
-    transcript = Transcript(tmp_path / "terminal.txt")
-    monitor = Mine(min_side=2, save_figure=False, max_overhead=None)
-    trainer(tmp_path, callbacks=[monitor, transcript]).fit(Regression(sgd), batches())
-    assert transcript.of("Mine")[-1].endswith("My note.")
+    def override(self, *args):
+        returned.append(getattr(super(kind, self), name)(*args) + " My long note." * 10)
+        return returned[-1]
+
+    kind = type("Mine", (TailIndexMonitor,), {name: override})
+    monitors = [
+        each(source="extra", save_figure=False, max_overhead=None)
+        for each in (kind, TailIndexMonitor)
+    ]
+    trainer(tmp_path, callbacks=monitors).fit(Regression(sgd), batches())
+    (text,) = returned
+    assert text in caplog.text
+    assert ".." not in caplog.text
+    mine, plain = (
+        [(x.code, x.values) for x in each.findings if x.code != "custom"] for each in monitors
+    )
+    assert mine == plain != []
+
+
+def test_a_wrapper_on_the_instance_is_printed_whole(tmp_path, caplog):
+    monitor = RankMonitor(min_side=2, save_figure=False)
+    monitor.describe_end = wraps(monitor.describe_end)(lambda *_: "a  table\nof mine")
+    trainer(tmp_path, callbacks=[monitor]).fit(Regression(sgd), batches())
+    assert "RankMonitor: a  table\nof mine" in caplog.messages
+    assert [each.code for each in monitor.findings] == ["custom"]
+
+
+def test_the_description_of_a_strategys_subclass_is_printed_whole(tmp_path, caplog):
+    class Mine(StochasticSignStrategy):
+        def describe(self):
+            return super().describe() + ", and mine" * 10
+
+    run = trainer(tmp_path, strategy=Mine())
+    run.fit(Regression(sgd), batches())
+    assert run.strategy.describe() in caplog.text
+
+
+@pytest.mark.filterwarnings("error::lightning_sgd.NoEffectWarning")
+def test_a_final_period_does_not_make_a_monitor_idle(tmp_path, caplog):
+    class Mine(RankMonitor):
+        def describe_start(self, trainer, pl_module):
+            return "Measures the rank."
+
+    run = trainer(tmp_path, callbacks=[Mine(min_side=2, save_figure=False)])
+    run.fit(Regression(sgd), batches())
+    assert "Mine: Measures the rank." in caplog.messages

@@ -13,7 +13,9 @@ from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from support.training import trainer
 
 from lightning_sgd import CommunicationMonitor, RankMonitor
-from lightning_sgd._run.log import announce
+from lightning_sgd._run.finding import result
+from lightning_sgd._run.instances import Instance
+from lightning_sgd._run.log import announce_end
 
 QUIET = {
     "max_steps": 2,
@@ -179,6 +181,6 @@ def test_a_figure_that_cannot_be_drawn_ends_no_training(tmp_path, monkeypatch):
 
 def test_findings_stand_beside_the_events_of_tensorboard(tmp_path):
     logger = TensorBoardLogger(tmp_path, name="", version="")
-    announce(trainer(tmp_path, logger=logger), "Monitor", "end", "found")
+    announce_end(trainer(tmp_path, logger=logger), Instance("Monitor"), [result("found")])
     found = json.loads((tmp_path / "findings.json").read_text())
     assert found["plugins"] == {"Monitor": {"end": "found"}}

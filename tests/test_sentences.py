@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from dataclasses import asdict
 from functools import partial
 
 import pytest
@@ -59,7 +60,9 @@ def test_end_messages_agree_with_the_log(tmp_path, names, num_steps):
         **settings,
     )
     run.fit(Wide(optimizer), batches())
-    said = json.loads((tmp_path / "findings.json").read_text())["plugins"]
+    stored = json.loads((tmp_path / "findings.json").read_text())
+    said = stored["plugins"]
+    by_name = {type(each).__name__: each for each in (*run.callbacks, run.strategy)}
     log = Log(tmp_path / "metrics.csv", num_steps)
     for name in names:
         check_sentence(name, said[name]["end"], log)
@@ -67,7 +70,9 @@ def test_end_messages_agree_with_the_log(tmp_path, names, num_steps):
         *earlier, end = transcript.of(name)
         assert earlier or end.endswith("see the warning."), end
         start = earlier[0] if earlier else name
-        check_layout(start, end)
+        findings = by_name[name].findings  # also where the ranks were forked
+        assert list(map(asdict, findings)) == stored["findings"][name] != []
+        check_layout(start, end, len(findings))
         assert not start.endswith("..."), start
         assert numbers(PATH.sub("", end)) <= numbers(said[name]["end"]), end
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, TypeAlias
 from lightning.pytorch import Trainer
 from lightning.pytorch.loggers import Logger
 
-from lightning_sgd._run._message import action, detail, path
+from lightning_sgd._run.instances import numbered_key
 from lightning_sgd._run.log import is_remote, log_folder, record_figure, reporting, save_file
 from lightning_sgd.callbacks._monitoring.layer_names import shorten_names
 
@@ -49,13 +49,19 @@ def draw_logged(logged: Logged) -> Figure:
 
 
 def publish_if_possible(
-    trainer: Trainer, draw: Callable[[], Figure], stem: str, key: str, word: str = "figure"
+    trainer: Trainer,
+    draw: Callable[[], Figure],
+    stem: str,
+    key: str,
+    word: str = "figure",
+    *,
+    suffix: str = "",
 ) -> str:
     """Draw and publish a figure on rank 0; to be called on all ranks.
 
     Whatever goes wrong is a warning: by now the training is done.
-    Files are named after ``stem``, and the figure in a logger after ``key``. Returns a sentence with the path of the
-    ``word``, or with the reason why there is none.
+    Files are named after ``stem``, and the figure in a logger after ``key``, both with the ``suffix`` of the instance.
+    Returns a sentence with the path of the ``word``, or with the reason why there is none.
     """
     if getattr(trainer, "fast_dev_run", False):
         return ""
@@ -63,11 +69,12 @@ def publish_if_possible(
     if not trainer.is_global_zero:
         return ""
     if find_spec("matplotlib") is None:
-        return action(f" No {word}: pip install 'lightning-sgd[report]'.")
-    said: str = detail(f" No {word}: see the warning.")
+        return f" No {word}: pip install 'lightning-sgd[report]'."
+    key = numbered_key(key, suffix)
+    said = f" No {word}: see the warning."
     with reporting(trainer, f"The {word} {key} was not drawn"):
-        file = publish(draw(), folder, trainer, stem, key)
-        said = path(word.capitalize(), file) if file else said
+        file = publish(draw(), folder, trainer, stem + suffix, key)
+        said = f" {word.capitalize()}: {file}" if file else said
     return said  # noqa: RET504  # the block before may end early
 
 

@@ -19,7 +19,7 @@ from torch.nn.parameter import is_lazy
 
 from lightning_sgd._inputs.validation import expect, expect_one_of, warn_no_effect
 from lightning_sgd._lightning.namespaces import is_instance
-from lightning_sgd._run._message import detail, returns_str
+from lightning_sgd._run._message import detail
 from lightning_sgd._tensors.batches import clone_batch, tensors_in
 from lightning_sgd._tensors.devices import seed_torch
 from lightning_sgd._tensors.distributed import reduce_max
@@ -188,7 +188,6 @@ class GradientCollector:
             return self.steps.obstacle(trainer, pl_module)
         return obstacle_to_extra_batches(trainer, pl_module, self.loss_fn, can_keep=True)
 
-    @returns_str
     def describe(self, trainer: Trainer, pl_module: LightningModule, num_passes: int) -> str:
         """Return what is collected, for the start message."""
         num, ranks = self.coordinates(pl_module).num_coordinates, trainer.world_size

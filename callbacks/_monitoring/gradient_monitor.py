@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from abc import abstractmethod
 from typing import Any, ClassVar
 
 from lightning.pytorch import LightningModule, Trainer
@@ -11,13 +10,22 @@ from lightning.pytorch.strategies import DeepSpeedStrategy
 
 from lightning_sgd._lightning.loops import is_accumulating
 from lightning_sgd._lightning.namespaces import is_instance
-from lightning_sgd._run._message import action, detail
+from lightning_sgd._run._message import detail
+from lightning_sgd._run.finding import (
+    Finding,
+    diverged,
+    sentences,
+    with_advice,
+    with_caveat,
+    with_details,
+)
+from lightning_sgd._run.reporter import has_override
 from lightning_sgd._tensors.shards import full_tensor, refuse_sharded_model
 from lightning_sgd.callbacks._monitoring.extra_batches import can_draw
-from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks._monitoring.gradient_collector import NUM_TIMED, GradientCollector
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
 from lightning_sgd.callbacks._monitoring.look_schedule import Sizes
+from lightning_sgd.callbacks._monitoring.messages import not_measured
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 
 
@@ -65,12 +73,19 @@ class GradientMonitor(Monitor):
         self.log_layers, self.save_figure = log_layers, save_figure
         self.reset()
 
-    @abstractmethod
+    def _interpret_history(self) -> list[Finding]:
+        """Return the findings where there is at least one measurement, first the one on that measurement."""
+        raise NotImplementedError  # not abstract: a user's subclass overrides `describe_findings`
+
     def describe_findings(self) -> str:
         """Return the end message, where there is at least one measurement."""
+        return self._describe_for_override(self._interpret_history())
 
     def describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return the start message, where gradients can be collected."""
+        return str(self._describe_sample(trainer, pl_module))
+
+    def _describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> str:
         return self.collector.describe(trainer, pl_module, self.schedule.sizes.full)
 
     def obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
@@ -136,42 +151,60 @@ class GradientMonitor(Monitor):
         loss_fn = getattr(self.collector.loss_fn, "__name__", None)
         return {**self.collector.settings, "loss_fn": loss_fn, **super().identity()}
 
-    def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return how many gradients are collected, and why the first ones gave no result."""
-        sample, trouble = self.describe_sample(trainer, pl_module), self.collector.trouble
+        describe = self.describe_sample if self._has_custom_start() else self._describe_sample
+        sample = describe(trainer, pl_module)
+        trouble = self.collector.trouble
         lost = ", of which nothing could be measured at step {}, because {}"
         return sample + detail(lost.format(*trouble)) if trouble else sample
 
-    def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _has_custom_start(self) -> bool:
+        return has_override(self, "describe_start", "describe_sample")
+
+    def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Return what was found, and what was not."""
+        trouble = self.collector.trouble
         lost = ""
-        if self.collector.trouble is not None:
-            step, reason, _ = self.collector.trouble
-            lost = f" At step {step} nothing could be measured, because {reason}."
+        if trouble is not None:
+            lost = f"At step {trouble.step} nothing could be measured, because {trouble.reason}."
             # Advice from earlier measurements still holds after a float16 overflow, but not after divergence.
             if has_diverged(pl_module):
-                advice = " Check the data for NaN, or try a lower learning rate."
-                return "training diverged." + detail(lost) + advice
-        few = lost or self.too_few(trainer, len(self.history.times))
-        if few and not lost and self._keeps_batches(trainer):  # a shorter interval would not help
-            needs = f"{self.min_gradients} or more batches of a stream"
-            few = action(f" A measurement takes {needs}; train for longer.")
-        if self.history.times:
-            if not lost and self.times[-1] + 1 < trainer.global_step and self.collector.steps:
-                stale = " The last step was not recorded; `source='extra'` always measures the final model."
-                few += detail(stale, f" Last measured at step {self.times[-1]}.")
-            return self.describe_findings() + (
-                detail(lost, f" Step {step} gave no result.") if lost else few
+                return [diverged("training diverged.", details=lost, step=trouble.step)]
+        if not self.history.times:
+            finding = not_measured(sentences("no gradient noise was measured.", lost))
+            # After a measurement without a result, more would not help.
+            if lost or self.schedule.begin is not None:
+                return [finding]
+            return [with_advice(finding, self._advise_more_measurements(trainer))]
+
+        if has_override(self, "describe_findings"):
+            finding, *others = self._call_override(self.describe_findings)
+        else:
+            finding, *others = self._interpret_history()
+        if trouble is not None:
+            finding = with_caveat(finding, f"Step {trouble.step} gave no result.")
+            return [with_details(finding, lost), *others]
+        if self.collector.steps and self.times[-1] + 1 < trainer.global_step:
+            stale = (
+                "The last step was not recorded; `source='extra'` always measures the final model."
             )
-        # After a measurement without a result, more would not help.
-        return "no gradient noise was measured." + (few if self.schedule.begin is None else lost)
+            finding = with_caveat(finding, f"Last measured at step {self.times[-1]}.")
+            finding = with_details(finding, stale)
+        return [with_advice(finding, self._advise_more_measurements(trainer)), *others]
+
+    def _advise_more_measurements(self, trainer: Trainer) -> str:
+        few = self.too_few(trainer, len(self.history.times))
+        if few and self._keeps_batches(trainer):  # a shorter interval would not help
+            return f"A measurement takes {self.min_gradients} or more batches of a stream; train for longer."
+        return few
 
     def publish(self, trainer: Trainer) -> str:
         """Publish the figure, if there is something to draw."""
         series = self.history.values.get(self.headline, ()) if self.save_figure else ()
         if not any(map(math.isfinite, series)):
             return ""
-        return publish_if_possible(trainer, self.plot, self.figure_stem, self.figure_key)
+        return self._publish_figure(trainer, self.plot, self.figure_stem, self.figure_key)
 
     def take_first_calls(self) -> float:
         """Return what the collector took once; nothing to a second monitor that shares its sample."""

@@ -5,20 +5,21 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial, wraps
-from inspect import isfunction
 from typing import Any
 
 from lightning.pytorch import Callback, Trainer
 
 from lightning_sgd._lightning.bases import TrainerCallback
-from lightning_sgd._run._message import detail, returns_str
-from lightning_sgd._run.log import announce
+from lightning_sgd._run.finding import (
+    Finding,
+)
 from lightning_sgd._run.observer import observe
 from lightning_sgd._run.preflight import preflight
+from lightning_sgd._run.reporter import FindingStore, Reporter, report_findings
 from lightning_sgd.callbacks._monitoring._guard import Guard
 
 
-class GuardedCallback(TrainerCallback):
+class GuardedCallback(Reporter, TrainerCallback):
     """A callback that warns and stops on all ranks after an internal error in a hook.
 
     ``on_exception`` then removes its patches. Hooks on tensors and modules go through ``self._guard.attempt``.
@@ -31,6 +32,7 @@ class GuardedCallback(TrainerCallback):
 
     def __init__(self) -> None:
         self._guard, self._has_cleaned_up = Guard(self), False
+        self._finding_store = FindingStore()
 
     def _before_step(self, trainer: Trainer, function: Callable[..., None], *args: Any) -> None:
         """Call a function once, when the hooks of the user have prepared the module and the next batch."""
@@ -48,9 +50,13 @@ class GuardedCallback(TrainerCallback):
             with suppress(Exception):  # the state may be inconsistent, and the cause is reported
                 self.on_exception(trainer, trainer.lightning_module, error)
         if hook == "on_train_end":
-            cause = detail(f": {self._guard.cause}.", "; see the warning.")
-            sentence = "stopped after an internal error" + cause
-            announce(trainer, type(self).__name__, "end", sentence)
+            finding = Finding(
+                severity="info",
+                code="internal_error",
+                summary="stopped after an internal error; see the warning.",
+                details=f"The error was {self._guard.cause}.",
+            )
+            report_findings(trainer, self, [finding])
 
 
 def _guarded_hook(name: str, hook: Callable[..., None]) -> Callable[..., None]:
@@ -80,7 +86,7 @@ def _guarded_method(method: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _guard_hooks(cls: type) -> None:
-    """Run the hooks that one of our classes defines through the monitor's guard, and keep its messages plain."""
+    """Run the hooks that one of our classes defines through the monitor's guard."""
     for name, hook in list(vars(cls).items()):
         if name in ("state_dict", "on_fit_end", "teardown"):  # also after the monitor has stopped
             setattr(cls, name, _guarded_method(hook))
@@ -88,5 +94,3 @@ def _guard_hooks(cls: type) -> None:
             name.startswith(("setup", "on_")) and hasattr(Callback, name) and name != "on_exception"
         ):
             setattr(cls, name, _guarded_hook(name, hook))
-        elif isfunction(hook) and name[0] != "_" and hook.__annotations__.get("return") == "str":
-            setattr(cls, name, returns_str(hook))

@@ -8,7 +8,9 @@ from typing import NamedTuple, TypeVar
 
 from lightning.pytorch.utilities import rank_zero_info
 
-from lightning_sgd._run._message import detail
+from lightning_sgd._run.finding import (
+    Finding,
+)
 from lightning_sgd.callbacks._monitoring.look_schedule import LookSchedule
 
 T = TypeVar("T")
@@ -54,10 +56,19 @@ def describe_obstacle(reason: str) -> str:
     return f"nothing can be measured, because {reason}."
 
 
-def describe_idle(reason: str, was_warned: bool) -> str:
-    """Return the end message of a monitor without results, which does not repeat its warning."""
-    message = f"nothing was measured, because {reason}."
-    return detail(message, "nothing was measured; see the warning.") if was_warned else message
+def not_measured(summary: str, *, action: str | None = None, details: str = "") -> Finding:
+    """Return the finding of a monitor without results."""
+    return Finding(
+        severity="info", code="not_measured", summary=summary, action=action, details=details
+    )
+
+
+def idle_finding(reason: str, was_warned: bool) -> Finding:
+    """Return the finding of a monitor that could not measure. Its summary does not repeat a warning."""
+    if was_warned:
+        details = f"The monitor was idle, because {reason}."
+        return not_measured("nothing was measured; see the warning.", details=details)
+    return not_measured(f"nothing was measured, because {reason}.")
 
 
 def describe_overhead(schedule: LookSchedule, training_seconds: float) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from abc import abstractmethod
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
@@ -15,27 +15,33 @@ from lightning.pytorch.callbacks import Timer
 from lightning.pytorch.utilities import rank_zero_info
 from torch.nn.parameter import is_lazy
 
-from lightning_sgd._compat.aliases import old_idle_reason, without_duplicates
+from lightning_sgd._compat.aliases import without_duplicates
 from lightning_sgd._inputs._errors import is_deliberate
 from lightning_sgd._inputs.validation import expect, warn_no_effect
 from lightning_sgd._lightning.bases import expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._lightning.namespaces import is_instance
-from lightning_sgd._run._message import action, detail
+from lightning_sgd._run._message import detail
+from lightning_sgd._run.finding import (
+    CUSTOM,
+    Finding,
+    full_text,
+)
 from lightning_sgd._run.length import num_training_steps
-from lightning_sgd._run.log import announce, keep_metrics, log_metrics, logger_names
+from lightning_sgd._run.log import keep_metrics, log_metrics, logger_names
 from lightning_sgd._run.observer import observe
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._run.random_states import random_states_kept
+from lightning_sgd._run.reporter import has_override, report_findings
+from lightning_sgd._run.worker_results import WorkerResults
 from lightning_sgd._tensors._rendezvous import meet
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd.callbacks._monitoring import messages
-from lightning_sgd.callbacks._monitoring.figures import Logged, draw_logged
+from lightning_sgd.callbacks._monitoring.figures import Logged, draw_logged, publish_if_possible
 from lightning_sgd.callbacks._monitoring.guarded_callback import GuardedCallback
 from lightning_sgd.callbacks._monitoring.look_schedule import NUM_PARTS, LookKind, LookSchedule
 from lightning_sgd.callbacks._monitoring.module_state import training_devices
 from lightning_sgd.callbacks._monitoring.replicas import common_weights
-from lightning_sgd.callbacks._monitoring.worker_results import WorkerResults
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -46,7 +52,7 @@ T = TypeVar("T")
 class Monitor(GuardedCallback):
     """Measure training at intervals, without changing it.
 
-    A subclass measures in :meth:`look`, describes itself in :meth:`describe_start` and :meth:`describe_end`, and clears
+    A subclass measures in :meth:`look`, reports in ``_describe_start`` and ``_make_findings``, and clears
     its results in :meth:`reset`. All ranks measure together: before the first step, at intervals as far as
     ``max_overhead`` allows, and always at the end. A default interval is shortened to a quarter of a short run.
 
@@ -66,6 +72,8 @@ class Monitor(GuardedCallback):
     """Whether the final measurement needs the model that training returns, such as the average of Local SGD."""
     takes_passes: bool = False
     """Whether it runs the module on extra batches, and so needs to observe the real steps."""
+    _described: Sequence[Finding] = ()
+    """The findings whose text an override has asked for."""
 
     def __init__(
         self,
@@ -121,13 +129,21 @@ class Monitor(GuardedCallback):
         """Measure only what takes a fraction of the time; called where ``self.schedule.has_cheap_look``."""
         raise NotImplementedError  # not abstract: most monitors have none
 
-    @abstractmethod
+    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
+        """Return what is going to be measured, with its details marked."""
+        raise NotImplementedError  # not abstract: a user's subclass overrides `describe_start`
+
+    def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+        """Return at least one finding; called on all ranks."""
+        raise NotImplementedError  # not abstract: a user's subclass overrides `describe_end`
+
     def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return what is going to be measured, to begin the start message."""
+        return str(self._describe_start(trainer, pl_module))
 
-    @abstractmethod
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Return the end message: the finding first, then what to do about it, if anything."""
+        """Return the full text of the findings. What an override returns is printed whole."""
+        return self._describe_for_override(self._make_findings(trainer, pl_module))
 
     def can_measure(self, trainer: Trainer, pl_module: LightningModule) -> bool:
         """Return whether a measurement could give a result now, the same on all ranks; if not, it is skipped."""
@@ -151,7 +167,7 @@ class Monitor(GuardedCallback):
         """Return why this run has nothing to measure, once training has started; empty if it has."""
         if obstacle := self.obstacle(trainer, pl_module):
             return messages.describe_obstacle(obstacle)
-        return old_idle_reason(self.describe_start(trainer, pl_module))
+        return ""
 
     def expect_cost(
         self, trainer: Trainer, seconds: float, num_bytes: float, step_seconds: float = 0.0
@@ -196,11 +212,8 @@ class Monitor(GuardedCallback):
 
     def conclude(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Save the figure or table, and return the whole end message; called on all ranks."""
-        if not self._last_values and (obstacle := self.obstacle(trainer, pl_module)):
-            was_warned = self._warning == messages.describe_obstacle(obstacle)
-            return messages.describe_idle(obstacle, was_warned)
-        found = self.describe_end(trainer, pl_module)
-        return found + detail(self._describe_overhead()) + self.publish(trainer)
+        findings, files = self._conclude(trainer, pl_module)
+        return self._describe_for_override(findings) + self._describe_overhead() + files
 
     def take_first_calls(self) -> float:
         """Return the seconds of the last measurement that were one-time work, such as compilation."""
@@ -239,6 +252,7 @@ class Monitor(GuardedCallback):
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Clear an earlier fit, unless this one resumes from a checkpoint."""
+        self._clear_findings(trainer)
         if not self._restored:
             self.schedule.reset()
             self._last_count, self._last_kind, self._seconds_before = None, None, 0.0
@@ -253,7 +267,7 @@ class Monitor(GuardedCallback):
         """Make the first measurement, unless the run is resumed, and print the start message."""
         self._run_length, self._decided_at = num_training_steps(trainer), trainer.global_step
         # After resuming, the next measurement may be far away, and EarlyStopping fails without a value.
-        keep_metrics(trainer, self._last_values)
+        keep_metrics(trainer, self._under_own_keys(trainer, self._last_values))
         self._clock_start = time.perf_counter()
         hooks = "on_train_start", "on_train_epoch_start", "on_train_batch_start"
         is_first = self.takes_passes and self._last_count is None
@@ -299,7 +313,11 @@ class Monitor(GuardedCallback):
         """Measure the final model, and print the end message."""
         self._look_if_affordable(trainer, pl_module, last=True)
         self._seconds_before, self._clock_start = self._seconds(), None
-        announce(trainer, type(self).__name__, "end", self.conclude(trainer, pl_module))
+        if has_override(self, "conclude"):
+            report_findings(trainer, self, self._call_override(self.conclude, trainer, pl_module))
+            return
+        findings, files = self._conclude(trainer, pl_module)
+        report_findings(trainer, self, findings, overhead=self._describe_overhead(), files=files)
 
     def state_dict(self) -> dict[str, Any]:
         """Return what the next measurement depends on."""
@@ -351,9 +369,8 @@ class Monitor(GuardedCallback):
         done = steps if self.unit == "step" else self._count(trainer)
         short = f"{looks} too few to show a trend" if num_looks else f"There was no measurement{at}"
         said = f" {short}: the run had {steps} step{'' if steps == 1 else 's'}"
-        plain = f"{said}."
         if steps < enough:
-            return action(plain)
+            return f"{said}."
         remedies = []
         if self.schedule.every * enough > done and not self._is_short(trainer):
             said += f", with a measurement {self._describe_interval(trainer)}"
@@ -361,11 +378,48 @@ class Monitor(GuardedCallback):
         share = self.schedule.share_for(enough, self._seconds_before)
         if share is not None:
             if share > 1:
-                return action(f"{said}, which took less time than {enough} measurements.", plain)
+                return f"{said}, which took less time than {enough} measurements."
             unit = 10.0 ** math.floor(math.log10(share))
             remedies.append(f"`max_overhead` to {math.ceil(share / unit) * unit:g}")
         remedy = f"; set {' and '.join(remedies)}." if remedies else "."
-        return action(f"{said}{remedy}", f" {short}{remedy}" if remedies else plain)
+        return f"{said}{remedy}"
+
+    def _conclude(self, trainer: Trainer, pl_module: LightningModule) -> tuple[list[Finding], str]:
+        """Save the figure or table, and return the findings and the sentence that says where it is."""
+        if not self._last_values and (obstacle := self.obstacle(trainer, pl_module)):
+            was_warned = self._warning == messages.describe_obstacle(obstacle)
+            return [messages.idle_finding(obstacle, was_warned)], ""
+        return self._closing_findings(trainer, pl_module), self.publish(trainer)
+
+    def _closing_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+        if has_override(self, "describe_end", "too_few"):
+            return self._call_override(self.describe_end, trainer, pl_module)
+        return self._make_findings(trainer, pl_module)
+
+    def _call_override(self, describe: Callable[..., str], *args: object) -> list[Finding]:
+        """Return the text of a user's method as a finding, and those that it has described through ``super()``."""
+        self._described = []
+        custom = Finding(severity="info", code=CUSTOM, summary=str(describe(*args)))
+        return [custom, *(each for each in self._described if each.code != CUSTOM)]
+
+    def _describe_for_override(self, findings: Sequence[Finding]) -> str:
+        # They are kept instead of made again, which may load samples or time the network.
+        self._described = findings
+        return full_text(findings)
+
+    def _has_custom_start(self) -> bool:
+        return has_override(self, "describe_start")
+
+    def _publish_figure(
+        self,
+        trainer: Trainer,
+        draw: Callable[[], Figure],
+        stem: str,
+        key: str,
+        word: str = "figure",
+    ) -> str:
+        suffix = self._instance(trainer).suffix
+        return publish_if_possible(trainer, draw, stem, key, word, suffix=suffix)
 
     def _num_steps_watched(self, trainer: Trainer) -> int:
         return trainer.global_step - ((self.schedule.begin or 0) if self.unit == "step" else 0)
@@ -391,13 +445,22 @@ class Monitor(GuardedCallback):
         name, sentence = type(self).__name__, self.idle_reason(trainer, pl_module)
         # Lazy modules only delay the measurements.
         self._warning = "" if any(map(is_lazy, pl_module.parameters())) else sentence
+        is_custom = not sentence and self._has_custom_start()
         if not sentence:
             cost = messages.describe_cost(self.schedule.look_cost, self._num_bytes)
             how = f", {self._describe_interval(trainer)}{cost and f', {cost} per full measurement'}"
             where = f"; values go to {logger_names(trainer)}"
-            sentence = self.describe_start(trainer, pl_module) + detail(how + where) + "."
-        is_quiet, self._has_spoken = self._warning or self._has_spoken, True
-        announce(trainer, name, "start", detail(sentence) if is_quiet else sentence)
+            if is_custom:
+                what = self.describe_start(trainer, pl_module).removesuffix(".")
+            else:
+                what = self._describe_start(trainer, pl_module)
+            sentence = what + detail(how + where) + "."
+        if self._warning or (self._has_spoken and not is_custom):
+            sentence = detail(sentence)
+        self._has_spoken = True
+        self._announce_start(trainer, sentence, is_custom=is_custom)
+        if self._warning:  # leaves its keys to a later instance
+            self._own_keys = frozenset(self._last_values)
         if self._warning and trainer.is_global_zero:
             warn_no_effect(f"{name} is idle: {self._warning}")
 
@@ -477,7 +540,9 @@ class Monitor(GuardedCallback):
         return self._last_kind == "glance" or self.size < min(sizes.final, sizes.full)
 
     def _log(self, trainer: Trainer, values: Mapping[str, float], num_uncounted: int) -> None:
-        log_metrics(trainer, values, num_uncounted)
+        is_complete = self.measures_weights or trainer.global_step > 0
+        renamed = self._under_own_keys(trainer, values, is_complete=is_complete)
+        log_metrics(trainer, renamed, num_uncounted)
         self._last_keys = set(values)
         self._last_values.update({key: float(value) for key, value in values.items()})
         if not self.has_history:

@@ -14,7 +14,11 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, Subset
 
 from lightning_sgd._lightning.patches import Patches
-from lightning_sgd._run._message import detail
+from lightning_sgd._run.finding import (
+    Finding,
+    with_caveat,
+    with_details,
+)
 from lightning_sgd._run.log import reporting
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd.callbacks._monitoring.module_state import module_state_kept, training_devices
@@ -76,16 +80,44 @@ def loading(trainer: Trainer) -> Iterator[None]:
         yield
 
 
-def describe_indices(trainer: Trainer, own: Sequence[int], notes: Sequence[str] = ()) -> str:
-    """List a few samples of the training data set by the indices under which the user finds them."""
-    origins = origins_in(trainer, torch.tensor(own, device="cpu"))
-    is_known = origins.indices[0] >= 0
-    indices = origins.indices.tolist() if is_known else own
-    said = ", ".join(f"{index}{note}" for index, note in zip_longest(indices, notes, fillvalue=""))
-    if not is_known:
-        return f"{said} of the training data set"
-    split = " of the whole data set" + detail(f" ({', '.join(map(str, own))} of the subset)")
-    return said + (split if origins.is_split else "")
+class Samples(NamedTuple):
+    """Samples of the training data set, which messages name by the indices under which the user finds them.
+
+    Attributes:
+        original_indices: In the whole data set; ``None`` if they are unknown.
+    """
+
+    indices: list[int]
+    original_indices: list[int] | None
+    is_split: bool
+
+    @classmethod
+    def locate(cls, trainer: Trainer, indices: Sequence[int]) -> Samples:
+        """Trace one or more samples to the whole data set."""
+        origins = origins_in(trainer, torch.tensor(indices, device="cpu"))
+        original = origins.indices.tolist() if origins.indices[0] >= 0 else None
+        return cls(list(indices), original, origins.is_split)
+
+    @property
+    def values(self) -> dict[str, Any]:
+        """The values of a finding."""
+        return {"indices": self.indices, "original_indices": self.original_indices}
+
+    def describe(self, num: int, notes: Sequence[str] = ()) -> str:
+        """List the first ``num``, each with its note."""
+        named = (self.original_indices or self.indices)[:num]
+        said = ", ".join(
+            f"{index}{note}" for index, note in zip_longest(named, notes, fillvalue="")
+        )
+        if self.original_indices is None:
+            return f"{said} of the training data set"
+        return f"{said} of the whole data set" if self.is_split else said
+
+    def describe_in_subset(self, num: int) -> str:
+        """Return a sentence with the other indices of the first ``num``, if they have any."""
+        if self.original_indices is None or not self.is_split:
+            return ""
+        return f"That is {', '.join(map(str, self.indices[:num]))} of the subset."
 
 
 def describe_classes(hard: list[int], labels: Tensor) -> str:
@@ -96,12 +128,10 @@ def describe_classes(hard: list[int], labels: Tensor) -> str:
     return f"{noun} {names} ({100 * fraction:.2g}% of the samples) {verb} hard as a whole"
 
 
-def assumes_random_labels() -> str:
-    """Return the sentence for a closing message, if the binary label of a sample has changed."""
-    return detail(
-        " This assumes that the binary label of a sample is meant to vary, as for random pairs.",
-        " Assumes random labels, as for pairs.",
-    )
+def assuming_random_labels(finding: Finding) -> Finding:
+    """Add the assumption behind a finding, if the binary label of a sample has changed."""
+    finding = with_caveat(finding, "Assumes random labels, as for pairs.")
+    return with_details(finding, "The binary label of a sample changed, and may be meant to vary.")
 
 
 def origins_of(dataset: Any, own: Tensor) -> Origins:

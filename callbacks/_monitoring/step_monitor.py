@@ -15,6 +15,10 @@ from torch.optim import Optimizer
 
 from lightning_sgd._inputs.validation import expect_one_of, warn_no_effect
 from lightning_sgd._lightning.loops import is_accumulating
+from lightning_sgd._run.finding import (
+    Finding,
+)
+from lightning_sgd._run.instances import numbered_key
 from lightning_sgd._run.length import num_training_steps
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd._tensors.shards import refuse_flattened_model
@@ -95,13 +99,13 @@ class StepMonitor(GradientMonitor):
         """Return whether a measurement could give a result now."""
         return self._source.has_sample(self._is_final) and super().can_measure(trainer, pl_module)
 
-    def describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Name the source."""
-        collected = super().describe_sample(trainer, pl_module) if self._uses_collector else ""
+        collected = super()._describe_sample(trainer, pl_module) if self._uses_collector else ""
         return collected + self._source.describe()
 
-    def conclude(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Return the end message, and warn if a default monitor has no result and has not said so."""
+    def _conclude(self, trainer: Trainer, pl_module: LightningModule) -> tuple[list[Finding], str]:
+        """Also warn if a default monitor has no result and has not said so."""
         self._can_take_passes = self.collector.obstacle(trainer, pl_module) is None
         is_silent = self._follows_steps and not self._has_result() and not self._warning
         is_trial = trainer.fast_dev_run or not trainer.global_step  # type: ignore[attr-defined]  # set by a connector
@@ -110,7 +114,7 @@ class StepMonitor(GradientMonitor):
             short = f"the run ended at step {trainer.global_step}; train for longer"
             reason = self.obstacle(trainer, pl_module) or (trouble.reason if trouble else short)
             warn_no_effect(f"{type(self).__name__} is idle: it has no result, because {reason}.")
-        return super().conclude(trainer, pl_module)
+        return super()._conclude(trainer, pl_module)
 
     def steps_between_looks(self, trainer: Trainer) -> float:
         """Return the interval in optimizer steps, also to an earlier callback's startup checks."""
@@ -124,7 +128,9 @@ class StepMonitor(GradientMonitor):
         super().on_fit_start(trainer, pl_module)
         # EarlyStopping fails without its value, and the steps give none before the first interval.
         watched = (getattr(each, "monitor", None) for each in trainer.callbacks)  # type: ignore[attr-defined]  # set by a connector
-        key = next((key for key in watched if key in self.metric_keys), None)
+        suffix = self._instance(trainer).suffix
+        keys = [*self.metric_keys, *(numbered_key(key, suffix) for key in self.metric_keys)]
+        key = next((key for key in watched if key in keys), None)
         if key and self._is_auto and not self._restored and holds_whole_model(trainer):
             self._source = Collected(f"a callback needs `{key}` from the start")
 

@@ -18,10 +18,16 @@ from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._run._message import detail
-from lightning_sgd._run.log import announce, logger_names
+from lightning_sgd._run.finding import (
+    Finding,
+    result,
+    with_advice,
+)
+from lightning_sgd._run.log import logger_names
 from lightning_sgd._run.preflight import preflight
+from lightning_sgd._run.reporter import FindingStore, Reporter, report_findings
+from lightning_sgd._run.worker_results import WorkerResults
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
-from lightning_sgd.callbacks._monitoring.worker_results import WorkerResults
 from lightning_sgd.callbacks.adversarial_training.adversarial_step import (
     AdversarialStep,
     ForwardFunction,
@@ -46,7 +52,7 @@ if TYPE_CHECKING:
 
 
 @check_arguments
-class AdversarialTraining(TrainerCallback):
+class AdversarialTraining(Reporter, TrainerCallback):
     r"""Train and evaluate on adversarial examples, without changes to the module.
 
     In every step, the attack finds a high-loss point :math:`\tilde x` near each sample x, and the model is trained on
@@ -107,6 +113,7 @@ class AdversarialTraining(TrainerCallback):
     """
 
     metric_keys: ClassVar[tuple[str, ...]] = ("robust/eps", "robust/*_accuracy", "robust/*_loss")
+    _message_name = "AdversarialTraining"
 
     def __init__(
         self,
@@ -147,6 +154,7 @@ class AdversarialTraining(TrainerCallback):
         self._evaluation: RobustEvaluation | None = None
         self._patches = Patches()
         self._worker_results = WorkerResults()
+        self._finding_store = FindingStore()
 
     @property
     def state_key(self) -> str:
@@ -181,6 +189,7 @@ class AdversarialTraining(TrainerCallback):
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Reject runs that cannot be served, and forget an earlier one unless this one resumes it."""
+        self._clear_findings(trainer)
         refuse_unsupported(trainer, pl_module, self.objective)
         if not self._restored:
             self.num_batches, self.validations, self.curve = 0, [], None
@@ -199,7 +208,7 @@ class AdversarialTraining(TrainerCallback):
         # Not `training_step`, which others replace too, and which an optimizer may call several times for one batch.
         self._patches.wrap(loop.automatic_optimization, "run", run)
         self._patches.wrap(loop.manual_optimization, "run", run)
-        announce(trainer, "AdversarialTraining", "start", self._announcement(trainer))
+        self._announce_start(trainer, self._announcement(trainer))
 
     def on_train_batch_start(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
@@ -287,7 +296,7 @@ class AdversarialTraining(TrainerCallback):
         """Release the loop, draw the robust curve, and announce what was found."""
         self._patches.remove()
         if self._is_passive:
-            rank_zero_info("AdversarialTraining: see the earlier instance.")
+            report_findings(trainer, self, [result("see the earlier instance.")])
             return
         figure = ""
         if self.validations and self._evaluation is not None:
@@ -300,7 +309,7 @@ class AdversarialTraining(TrainerCallback):
                 )
             if self.save_figure:
                 figure = publish_if_possible(trainer, self.plot, STEM, "robust/curve")
-        announce(trainer, "AdversarialTraining", "end", self._conclusion() + figure)
+        report_findings(trainer, self, [self._conclusion()], files=figure)
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
@@ -373,20 +382,24 @@ class AdversarialTraining(TrainerCallback):
         )
         return settings + f"; {cost}" + detail(notes) + "."
 
-    def _conclusion(self) -> str:
+    def _conclusion(self) -> Finding:
         if not self.validations:
-            return (
+            return result(
                 f"robustness was not measured: no validation batch was attacked after {self.num_batches} training "
-                "batches. It needs a validation loader and `num_eval_batches` above 0."
+                "batches.",
+                action="It needs a validation loader and `num_eval_batches` above 0.",
             )
         step, loss, *accuracy = self.validations[-1]
         said = f"robust accuracy {accuracy[0]:.1%} and loss" if accuracy else "robust loss"
-        when = detail(f" (step {step:.0f}; {self.num_batches} training batches)")
-        finding = f"{said} {loss:.3g} in the last validation" + when + "."
+        finding = result(
+            f"{said} {loss:.3g} in the last validation.",
+            details=f"That was at step {step:.0f}; the run had {self.num_batches} training batches.",
+        )
         best_step, best_loss, *_ = min(self.validations, key=lambda each: each[1])
         if best_loss < loss:
-            return finding + (
-                f" The robust loss was lowest at step {best_step:.0f} ({best_loss:.3g}); to keep that model, "
-                "monitor `robust/val_loss` with ModelCheckpoint."
+            return with_advice(
+                finding,
+                f"The robust loss was lowest at step {best_step:.0f} ({best_loss:.3g}); to keep that model, "
+                "monitor `robust/val_loss` with ModelCheckpoint.",
             )
         return finding

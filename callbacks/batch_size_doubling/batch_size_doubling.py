@@ -23,9 +23,13 @@ from lightning_sgd._inputs.validation import (
 from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._run._message import detail
+from lightning_sgd._run.finding import (
+    result,
+)
 from lightning_sgd._run.length import count_steps
-from lightning_sgd._run.log import announce, log_metrics
+from lightning_sgd._run.log import log_metrics
 from lightning_sgd._run.preflight import preflight
+from lightning_sgd._run.reporter import FindingStore, Reporter, report_findings
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd._tensors.samples import batch_size_of, loader_batch_size
 from lightning_sgd.callbacks.batch_size_doubling.growth import (
@@ -62,7 +66,7 @@ DEFAULT_EVERY = 1000
 
 
 @check_arguments
-class BatchSizeDoubling(TrainerCallback):
+class BatchSizeDoubling(Reporter, TrainerCallback):
     r"""Double the batch size during training, so that a run takes fewer optimizer steps.
 
     Early in training, progress is limited by the distance to the solution, and small batches are most efficient. Later
@@ -118,6 +122,7 @@ class BatchSizeDoubling(TrainerCallback):
         "batch_size_doubling/batch_size",
         "batch_size_doubling/lr_factor",
     )
+    _message_name = "BatchSizeDoubling"
 
     def __init__(
         self,
@@ -184,6 +189,7 @@ class BatchSizeDoubling(TrainerCallback):
         self._num_unlimited = math.inf  # `_num_loaded` without `limit_train_batches`
         self._is_resumed = self._is_counted = False
         self._reset()
+        self._finding_store = FindingStore()
 
     def _reset(self) -> None:
         self._counted = 1  # samples of a batch, where the loader wrongly declares 1
@@ -242,6 +248,7 @@ class BatchSizeDoubling(TrainerCallback):
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Reject runs that accumulate in a way of their own, and prepare the data."""
+        self._clear_findings(trainer)
         refuse_unsupported(trainer, pl_module, self.mode)
         refuse_separate_jobs(trainer, self.mode, self.when)
         if self.remainder == "drop":
@@ -270,7 +277,7 @@ class BatchSizeDoubling(TrainerCallback):
                 optimizer.register_step_pre_hook(self._scale_lr),
                 optimizer.register_step_post_hook(_restore_lr),
             ]
-        announce(trainer, "BatchSizeDoubling", "start", self._introduction() + ".")
+        self._announce_start(trainer, self._introduction() + ".")
         if self._is_counted:
             self._log(trainer)
 
@@ -336,12 +343,12 @@ class BatchSizeDoubling(TrainerCallback):
         self._release(trainer)
         steps = f"{self._num_steps} steps instead of {self._num_plain} at the initial batch size"
         last = f"the final batch had {self.batch_size} samples"
-        advice = ""
+        advice = None
         if self._factor == 1 and self.when == "planned" and self.plan is None:
             advice = (
-                f" The batch size never grew: check `every_n_{self.unit}s` and `max_batch_size`."
+                f"The batch size never grew: check `every_n_{self.unit}s` and `max_batch_size`."
             )
-        announce(trainer, "BatchSizeDoubling", "end", f"{steps}; {last}.{advice}")
+        report_findings(trainer, self, [result(f"{steps}; {last}.", action=advice)])
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
@@ -478,7 +485,8 @@ class BatchSizeDoubling(TrainerCallback):
 
     def _log(self, trainer: Trainer) -> None:
         values = dict(zip(self.metric_keys, (self.batch_size, self._lr_factor), strict=True))
-        log_metrics(trainer, values, num_uncounted=1)  # beside the loss of the next step
+        renamed = self._under_own_keys(trainer, values)
+        log_metrics(trainer, renamed, num_uncounted=1)  # beside the loss of the next step
 
     def _release(self, trainer: Trainer) -> None:
         for handle in self._handles:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 
 import torch
@@ -18,7 +19,11 @@ from torch.nn.parallel import DistributedDataParallel
 
 from lightning_sgd._planning.plans import Plan, Training, choose_plan, measured_inputs
 from lightning_sgd._planning.round_costs import MAX_REPLICAS, loss_range
-from lightning_sgd._run._message import action, detail, verbatim
+from lightning_sgd._run.finding import (
+    Finding,
+    with_caveat,
+    with_details,
+)
 from lightning_sgd._run.log import record_measurements
 from lightning_sgd._tensors._rendezvous import collective
 from lightning_sgd._tensors.distributed import gather_numbers, reduce_max
@@ -61,11 +66,12 @@ def is_plannable(trainer: Trainer) -> bool:
     return trainer.world_size > 1 and (is_ddp or is_ours)
 
 
-def advise(trainer: Trainer, clock: StepClock, ranks: list[StepTimes], batch_size: int) -> str:
-    """Measure the links, record the inputs of a plan, and return the advice, if any; a collective."""
-    if not is_plannable(trainer):
-        return ""
+def advise(trainer: Trainer, clock: StepClock, ranks: list[StepTimes], batch_size: int) -> Finding:
+    """Measure the links, record the inputs of a plan, and return the step time with any advice; a collective."""
     strategy, times = trainer.strategy, mean_times(ranks)
+    measured = step_time(times)
+    if not is_plannable(trainer):
+        return measured
     is_ddp = isinstance(strategy.model, DistributedDataParallel)
     compute = max(each.compute for each in ranks)  # the slowest rank sets the pace
     run = clock.describe_run(compute, trainer.world_size, trainer.num_nodes)
@@ -73,45 +79,81 @@ def advise(trainer: Trainer, clock: StepClock, ranks: list[StepTimes], batch_siz
     try:
         run |= measure_links(trainer, measured_inputs(run)["gpus_per_node"], run["parameters"])
     except ConnectionError as error:
-        return action(f" No advice, because the links were not measured: {error}.")
+        return with_caveat(measured, f"No advice, because the links were not measured: {error}.")
     if is_ddp:
         run["ddp_waiting"] = max(times.seconds - compute, 1e-9)  # 0 would mean unknown
     record_measurements(trainer, "monitor", run)
     inputs = measured_inputs(run, str(strategy.root_device))
     if run["needs_sharding"] or not {"bandwidth", "step_time", "parameters"} <= set(inputs):
-        return ""
+        return measured
     # Without a noise scale, neither number affects the choice.
     training = Training(**inputs | {"samples": 1, "batch_size": 1})
     plan, ddp = choose_plan(training, training.samples_per_step)
-    link = detail(
-        f" The links carry {training.bandwidth / 1e6:,.0f} Mbit/s, and a message takes "
+    if is_ddp:
+        finding = _after_ddp(plan, times)
+    else:
+        finding = with_caveat(measured, f"DDP would take about {milliseconds(ddp.step)}.")
+        finding = replace(finding, values={**times.values, "ddp_step_seconds": ddp.step})
+    links = (
+        f"The links carry {training.bandwidth / 1e6:,.0f} Mbit/s, and a message takes "
         f"{milliseconds(training.latency)}."
     )
-    if is_ddp:
-        return link + _after_ddp(plan, times)
-    return link + f" DDP would take about {milliseconds(ddp.step)}."
+    return with_details(finding, links)
 
 
-def _after_ddp(plan: Plan, times: StepTimes) -> str:
+def step_time(times: StepTimes) -> Finding:
+    """Return the time of a step, without a judgment."""
+    return Finding(severity="info", code="step_time", summary=f"{times}.", values=times.values)
+
+
+def _after_ddp(plan: Plan, times: StepTimes) -> Finding:
     run = plan.training
+    finding = partial(Finding, severity="info", values=times.values)
     broadcast = min(run.broadcast_seconds(run.buffer_bytes), times.waiting)
     if not run.changing_bytes and broadcast > max(times.waiting / 2, WORTH_IT * times.seconds):
-        return action(" Buffers cause most of it: measure again with `broadcast_buffers=False`.")
+        return finding(
+            code="buffer_broadcast",
+            summary=f"buffers cause most of the wait: {times}.",
+            action="Measure again with `broadcast_buffers=False`.",
+        )
     if not run.can_average and times.waiting > WORTH_IT * times.seconds:
-        return action(" Keep DDP: replicas of several ranks do not support sparse gradients.")
+        return finding(
+            code="sparse_gradients",
+            summary=f"no faster strategy applies: {times}.",
+            action="Keep DDP: replicas of several ranks do not support sparse gradients.",
+        )
     if not plan.is_exact:
-        # The range is that of blocking rounds on 4 replicas at period 4.
-        is_beyond = plan.overlaps or max(run.num_nodes, plan.choice.period) > 4
-        loss = f"loss {loss_range(plan.compression)} {'or higher' if is_beyond else 'in our runs'}"
-        loss = loss if run.num_nodes <= MAX_REPLICAS else "loss unknown at this scale"
-        first = "remove `sync_batchnorm` and " * run.sync_batchnorm
-        expected = f" For about {milliseconds(plan.step)} ({loss}), {first}try:"
-        source = detail(" Losses are relative to DDP's, for small models, 4 replicas and period 4.")
-        return source + action(expected) + verbatim(plan.strategy_yaml())
+        return _faster_strategy(plan, times)
     if times.waiting - plan.choice.waiting > MUCH_WAITING * times.seconds:
-        causes = "`sync_batchnorm`, " * run.sync_batchnorm + "uneven batches and `sync_dist=True`"
-        return action(f" Keep DDP: gradients cause little of that wait. Check for {causes}.")
-    return action(" DDP is fine: no other strategy would save a tenth of the time to its loss.")
+        batch_norm = "`sync_batchnorm`, " if run.sync_batchnorm else ""
+        return finding(
+            code="unexplained_wait",
+            summary=f"gradients cause little of the wait: {times}.",
+            action=f"Keep DDP. Check for {batch_norm}uneven batches and `sync_dist=True`.",
+        )
+    return finding(
+        severity="ok",
+        code="ddp_is_fine",
+        summary=f"DDP is fine: {times}. No other strategy would save a tenth of the time to its loss.",
+    )
+
+
+def _faster_strategy(plan: Plan, times: StepTimes) -> Finding:
+    run = plan.training
+    # The range is that of blocking rounds on 4 replicas at period 4.
+    is_beyond = plan.overlaps or max(run.num_nodes, plan.choice.period) > 4
+    loss = f"loss {loss_range(plan.compression)} {'or higher' if is_beyond else 'in our runs'}"
+    loss = loss if run.num_nodes <= MAX_REPLICAS else "loss unknown at this scale"
+    first = "remove `sync_batchnorm` and " if run.sync_batchnorm else ""
+    line = plan.strategy_yaml()
+    return Finding(
+        severity="info",
+        code="faster_strategy",
+        summary=f"communication slows DDP down: {times}.",
+        action=f"For about {milliseconds(plan.step)} ({loss}), {first}try:\n{line}",
+        details="Losses are relative to DDP's, for small models, 4 replicas and period 4.",
+        values={**times.values, "advised_step_seconds": plan.step, "yaml": line},
+    )
 
 
 def measure_links(trainer: Trainer, ranks_per_node: int, num_parameters: float) -> dict[str, float]:

@@ -16,7 +16,12 @@ from torch import Tensor
 from lightning_sgd._compat.aliases import under_old_keys
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
-from lightning_sgd._run._message import action, detail, path
+from lightning_sgd._run._message import detail
+from lightning_sgd._run.finding import (
+    Finding,
+    with_advice,
+    with_details,
+)
 from lightning_sgd._run.log import log_folder, reporting, save_file
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._system.terminal import printable
@@ -31,6 +36,7 @@ from lightning_sgd.callbacks.communication_monitor.advice import (
     gather_times,
     is_plannable,
     mean_times,
+    step_time,
 )
 from lightning_sgd.callbacks.communication_monitor.distance import (
     distance_between_models,
@@ -299,7 +305,7 @@ class CommunicationMonitor(Monitor):
         own = {f"comm/{name}": x for name, x in values.items() if name not in left_to_strategy}
         return own | aliases
 
-    def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return what is counted, and by whom."""
         assert self.source is not None
         every = self.distance_every_n_looks
@@ -315,52 +321,61 @@ class CommunicationMonitor(Monitor):
         """Return that a single rank has no traffic."""
         return "" if trainer.world_size > 1 else "one rank does not communicate; raise `devices`."
 
-    def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Return the step time, what to do about it, and how far apart the models were."""
         clock = self._pause_clock(trainer)
         if self._new_steps:
             # Where the last look was not affordable: counts need no look, and cost a gather of four numbers.
             self._traffic_of_all(trainer)
+        traffic = self._describe_traffic()
+        finding = Finding(severity="info", code="step_time", summary=traffic)
+        work, seconds = work_of(self.ranks)
+        num_timed, times = (0, []) if clock is None else gather_times(trainer, clock)
+        if num_timed:
+            finding = step_time(mean_times(times))
+            # The totals include checkpoints, for which ranks wait without counting it.
+            work = [num_timed * (each.seconds - each.waiting) for each in times]
+            seconds = num_timed * mean_times(times).seconds
+        measured = finding
+        if clock is not None and num_timed >= ENOUGH_STEPS:
+            finding = advise(trainer, clock, times, max(self._batch_sizes, default=0))
+        elif clock is not None and is_plannable(trainer):
+            advice = f"For advice, run at least {FIRST_STEPS + ENOUGH_STEPS} steps."
+            finding = with_advice(finding, advice)
+        if late := late_ranks(work, seconds):  # another strategy would wait for it, too
+            finding = Finding(
+                severity="warning",
+                code="stragglers",
+                summary=f"{describe_late(late, self.hosts, work, num_timed or self.num_steps)}.",
+                action="Check the straggler's data loading and the load on its host.",
+                details=measured.summary,
+                values={"ranks": late, "hosts": [self.hosts[rank] for rank in late]},
+            )
+        if num_timed:
+            finding = with_details(finding, traffic)
+        return [with_details(finding, self._describe_distance(trainer))]
+
+    def _describe_traffic(self) -> str:
         means = per_step(*as_traffic(mean_row(self.ranks), self.num_steps))
         parts = [
             f"{_known(means['bytes_per_step'], 1e-3)} kB",
             f"{_known(means['messages_per_step'])} messages sent",
             f"{_known(means['blocked_seconds_per_step'], 1e3)} ms blocked",
         ]
-        found = (
+        return (
             f"{self.num_steps} steps, per rank and step {', '.join(parts)} "
-            f"({_known(means['blocked_share'], 100)} % of the time)"
+            f"({_known(means['blocked_share'], 100)} % of the time)."
         )
-        (work, seconds), num_steps, advice = work_of(self.ranks), self.num_steps, ""
-        num_timed, times = (0, []) if clock is None else gather_times(trainer, clock)
-        if num_timed:
-            found = str(mean_times(times)) + detail(f"; {found}")
-            # The totals include checkpoints, for which ranks wait without counting it.
-            work = [num_timed * (each.seconds - each.waiting) for each in times]
-            seconds, num_steps = num_timed * mean_times(times).seconds, num_timed
-        if clock is not None and num_timed >= ENOUGH_STEPS:
-            advice = advise(trainer, clock, times, max(self._batch_sizes, default=0))
-        elif clock is not None and is_plannable(trainer):
-            advice = action(f" For advice, run at least {FIRST_STEPS + ENOUGH_STEPS} steps.")
-        if late := late_ranks(work, seconds):
-            advice = action(" Check the straggler's data loading and the load on its host.")
-            found = describe_late(late, self.hosts, work, num_steps) + detail(f"; {found}")
+
+    def _describe_distance(self, trainer: Trainer) -> str:
         if math.isnan(self.distance):
-            return found + "." + advice
+            return ""
         every = self.distance_every_n_looks
         num = -(-self.num_looks // every) if every else 0
         if trainer.world_size > 1 and num < ENOUGH_LOOKS:
             # Before the first step all models are equal.
-            return (
-                found
-                + "."
-                + advice
-                + detail(self.too_few(trainer, num, at=" of the distance between models"))
-            )
-        found += detail(
-            f", consensus distance at most {self.largest_distance:.4g}, finally {self.distance:.4g}"
-        )
-        return found + "." + advice
+            return self.too_few(trainer, num, at=" of the distance between models")
+        return f"The consensus distance was at most {self.largest_distance:.4g}, finally {self.distance:.4g}."
 
     def publish(self, trainer: Trainer) -> str:
         """Save the table."""
@@ -370,9 +385,10 @@ class CommunicationMonitor(Monitor):
         if not trainer.is_global_zero:
             return ""
         said = " No table: see the warning."
-        with reporting(trainer, f"communication.md cannot be written to {folder}"):
+        name = f"communication{self._instance(trainer).suffix}.md"
+        with reporting(trainer, f"{name} cannot be written to {folder}"):
             table = f"{self.table()}\n".encode()
-            said = path("Table", save_file(folder, "communication.md", table))
+            said = f" Table: {save_file(folder, name, table)}"
         return said  # noqa: RET504  # the block before may end early
 
     def table(self) -> str:

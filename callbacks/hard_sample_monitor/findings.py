@@ -1,17 +1,20 @@
-"""The sentences of the closing message."""
+"""What the scores say about corrupt samples, wrong labels and hard classes."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 from lightning.pytorch import Trainer
 
 from lightning_sgd._capture.row_values import as_array
-from lightning_sgd._run._message import detail
+from lightning_sgd._run.finding import (
+    Finding,
+)
 from lightning_sgd._run.log import reporting
 from lightning_sgd._tensors.batches import leaves
-from lightning_sgd.callbacks._monitoring.origins import describe_classes, describe_indices, loading
+from lightning_sgd.callbacks._monitoring.origins import Samples, describe_classes, loading
 from lightning_sgd.callbacks.hard_sample_monitor.table import SampleTable
 from lightning_sgd.functional.sampling._score_gap import group_stands_out, hard_classes
 
@@ -29,52 +32,83 @@ def failed_samples(trainer: Trainer, table: SampleTable) -> tuple[list[int], boo
     return corrupt or suspects, bool(corrupt)
 
 
-def describe_failures(trainer: Trainer, table: SampleTable) -> str:
-    """Name the samples whose loss was not finite."""
+def judge_scores(trainer: Trainer, table: SampleTable) -> list[Finding]:
+    """Return the samples whose loss was not finite, and then what the ranking shows."""
+    findings = [_find_failures(trainer, table)] if table.failures else []
+    if not _is_short(table):
+        return findings + _judge_ranking(trainer, table)
+    if findings:  # training for longer would not help
+        return findings
+    finding = Finding(
+        severity="info",
+        code="run_too_short",
+        summary="the run is too short to tell wrong labels from samples not yet learned.",
+        action=f"Train until each sample has been seen {MIN_VISITS} times.",
+        details=_describe_losses(table),
+        values={"min_visits": MIN_VISITS},
+    )
+    return [finding]
+
+
+def _find_failures(trainer: Trainer, table: SampleTable) -> Finding:
     named, is_corrupt = failed_samples(trainer, table)
-    where = ("indices " if named[1:] else "index ") + describe_indices(trainer, named[:NUM_NAMED])
-    more = f" and {len(named) - NUM_NAMED} more" * (len(named) > NUM_NAMED)
-    said = (
-        "the loss is not finite at " + where + f"{more}, first in batch {table.failures[named[0]]}."
-    )
+    samples = Samples.locate(trainer, named)
+    noun = "index" if len(named) == 1 else "indices"
+    more = f" and {len(named) - NUM_NAMED} more" if len(named) > NUM_NAMED else ""
+    batch = table.failures[named[0]]
     if is_corrupt:
-        said += " The data there contain NaN or infinity; fix or remove them."
+        action = "The data there contain NaN or infinity; fix or remove them."
+    elif table.is_ruined:
+        action = "Check the data there, or lower the learning rate."
     else:
-        said += " Check the data there" + ", or lower the learning rate" * table.is_ruined + "."
-    return said + (
-        "" if _is_short(table) else detail(f" Besides, {describe_ranking(trainer, table)}")
+        action = "Check the data there."
+    return Finding(
+        severity="warning",
+        code="non_finite_loss",
+        summary=f"the loss is not finite at {noun} {samples.describe(NUM_NAMED)}{more}, first in batch {batch}.",
+        action=action,
+        details=samples.describe_in_subset(NUM_NAMED),
+        values={**samples.values, "batch": batch, "is_corrupt": is_corrupt},
     )
 
 
-def describe_ranking(trainer: Trainer, table: SampleTable) -> str:
+def _judge_ranking(trainer: Trainer, table: SampleTable) -> list[Finding]:
     """Say which samples to inspect, and whether wrong labels or a whole class explain their losses."""
-    scores, hardest = table.scores, table.ranking(NUM_NAMED).tolist()
-    losses = f"mean losses up to {scores[hardest[0]]:.3g} against {scores.nanmean():.3g} on average"
-    if _is_short(table):
-        said = "the run is too short to tell wrong labels from samples not yet learned"
-        return (
-            said
-            + detail(f" ({losses})")
-            + f". Train until each sample has been seen {MIN_VISITS} times."
-        )
-    said = (
-        "inspect the hardest samples, first at indices " + describe_indices(trainer, hardest) + "."
+    samples = Samples.locate(trainer, table.ranking(NUM_NAMED).tolist())
+    named = samples.describe(NUM_NAMED)
+    details = _describe_losses(table)
+    if in_subset := samples.describe_in_subset(NUM_NAMED):
+        details += f" The highest are at {named}. {in_subset}"
+    hardest = Finding(
+        severity="info",
+        code="hardest_samples",
+        summary="no gap sets the hardest samples apart, which does not rule out wrong labels.",
+        action=f"Inspect the hardest samples, first at indices {named}.",
+        details=details,
+        values=samples.values,
     )
-    hard = hard_classes(scores, table.labels)
-    classes = describe_classes(hard, table.labels) if hard else ""
-    if group_stands_out(scores, table.labels, hard):
-        unlabeled = ", or a rare class" * bool(table.labels.max() < 0)
-        said += (
-            " A group stands out" + detail(f", with {losses}") + f", as wrong labels do{unlabeled}."
-        )
-        return said + (f" {classes.capitalize()}." if hard else "")
-    doubt = detail(f" No gap sets them apart ({losses}), which does not rule out wrong labels.")
+    hard = hard_classes(table.scores, table.labels)
+    if group_stands_out(table.scores, table.labels, hard):
+        cause = "wrong labels" if table.labels.max() >= 0 else "wrong labels or a rare class"
+        summary = f"{cause} are likely: a group of samples stands out."
+        hardest = replace(hardest, severity="warning", code="wrong_labels", summary=summary)
     if not hard:
-        return said + doubt
-    said = (
-        f"{classes}, so high losses there do not prove wrong labels. Keep such a class, and " + said
+        return [hardest]
+    hard_class = Finding(
+        severity="info",
+        code="hard_class",
+        summary=f"{describe_classes(hard, table.labels)}.",
+        action="Keep such a class.",
+        details="High losses there do not prove wrong labels. Class weights help a model to learn a rare class.",
+        values={"classes": hard},
     )
-    return said + doubt + detail(" Class weights help a model to learn a rare class.")
+    return [hardest, hard_class]
+
+
+def _describe_losses(table: SampleTable) -> str:
+    scores = table.scores
+    highest = scores[table.ranking(1)[0]]
+    return f"Mean losses are up to {highest:.3g} against {scores.nanmean():.3g} on average."
 
 
 def _is_short(table: SampleTable) -> bool:

@@ -15,13 +15,18 @@ from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import warn_at_user_line, warn_no_effect
 from lightning_sgd._lightning.signals import is_requeueing
 from lightning_sgd._run._message import detail
+from lightning_sgd._run.finding import (
+    Finding,
+    with_caveat,
+    with_details,
+)
 from lightning_sgd._tensors.batches import map_leaves
 from lightning_sgd._tensors.distributed import gather_numbers
-from lightning_sgd.callbacks._monitoring.messages import describe_idle
+from lightning_sgd.callbacks._monitoring.messages import idle_finding
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
-from lightning_sgd.callbacks._monitoring.origins import assumes_random_labels
+from lightning_sgd.callbacks._monitoring.origins import assuming_random_labels
 from lightning_sgd.callbacks.hard_sample_monitor.capture import LossCapture, capture_obstacle
-from lightning_sgd.callbacks.hard_sample_monitor.findings import describe_failures, describe_ranking
+from lightning_sgd.callbacks.hard_sample_monitor.findings import judge_scores
 from lightning_sgd.callbacks.hard_sample_monitor.outputs import publish
 from lightning_sgd.callbacks.hard_sample_monitor.table import SampleTable, exchange
 from lightning_sgd.callbacks.priority_sampling import PrioritySampling
@@ -193,39 +198,45 @@ class HardSampleMonitor(Monitor):
         values = len(scores) / len(self._table.counts), float(scores.mean()), float(scores.max())
         return dict(zip(self.metric_keys, values, strict=True))
 
-    def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Say how many samples are scored."""
         return f"scores {len(self._table.counts)} samples" + detail(
             " by their mean loss, summarized"
         )
 
-    def conclude(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Write the files, and return the end message. The time budget covers logging only, so it is not named."""
+    def _conclude(self, trainer: Trainer, pl_module: LightningModule) -> tuple[list[Finding], str]:
+        """Write the files first, so that a subclass can read them."""
         self._exchange(trainer)
         if not (self._table.counts.any() or self._table.failures):
             problem = self._unsupported or (self._capture and self._capture.problem)
-            return describe_idle(problem or "there was no finite loss", was_warned=bool(problem))
-        is_trial = getattr(trainer, "fast_dev_run", False) or self._unsupported
-        files = "" if is_trial else publish(trainer, self._table, self.save_figure)
-        return self.describe_end(trainer, pl_module) + files
+            return [
+                idle_finding(problem or "there was no finite loss", was_warned=bool(problem))
+            ], ""
+        files = ""
+        if not (getattr(trainer, "fast_dev_run", False) or self._unsupported):
+            files = publish(trainer, self._table, self.save_figure, self._instance(trainer).suffix)
+        return self._closing_findings(trainer, pl_module), files
 
-    def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_overhead(self) -> str:
+        """Say nothing, because the time budget covers logging only."""
+        return ""
+
+    def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Say which samples to inspect, and what makes the ranking doubtful."""
         table = self._table
-        said = (describe_failures if table.failures else describe_ranking)(trainer, table)
+        finding, *others = judge_scores(trainer, table)
         if (scored := int(table.counts.count_nonzero()) / len(table.counts)) < 0.995:
-            printed = "" if table.failures else f" {scored:.0%} were scored."
-            said += detail(f" {scored:.0%} of the samples were scored.", printed)
-        if table.num_not_finite:
-            said += detail(f" {table.num_not_finite} losses were not finite, and are left out.")
+            add = with_details if table.failures else with_caveat
+            finding = add(finding, f"{scored:.0%} of the samples were scored.")
+        if num := table.num_not_finite:
+            finding = with_details(finding, f"{num} losses were not finite, and are left out.")
         if self._capture is not None and self._capture.left_out:  # a warning has said so
-            said += detail(f" The scores leave out {self._capture.left_out}.")
+            finding = with_details(finding, f"The scores leave out {self._capture.left_out}.")
         if self._capture is not None and self._capture.assumed_order:
-            assumption = " This assumes that `collate_fn` keeps the order of the samples."
-            said += detail(assumption, " Assumes `collate_fn` keeps the order.")
+            finding = with_caveat(finding, "Assumes `collate_fn` keeps the order.")
         if table.num_relabeled and not table.has_changing_classes:
-            said += assumes_random_labels()
-        return said
+            finding = assuming_random_labels(finding)
+        return [finding, *others]
 
     def reset(self) -> None:
         """Clear the scores."""

@@ -17,7 +17,6 @@ from lightning.pytorch import Trainer
 from torch import Tensor
 
 from lightning_sgd._capture.row_values import as_array
-from lightning_sgd._run._message import detail, path
 from lightning_sgd._run.log import log_folder, reporting, save_file
 from lightning_sgd._system.commands import HARD_SAMPLES
 from lightning_sgd._system.terminal import printable
@@ -50,25 +49,28 @@ class Sample:
     original: int = -1
 
 
-def publish(trainer: Trainer, table: SampleTable, save_figure: bool) -> str:
+def publish(trainer: Trainer, table: SampleTable, save_figure: bool, suffix: str = "") -> str:
     """Write the files on rank 0, and return the sentences that say where; to be called on all ranks."""
     folder, said = log_folder(trainer), ""
+    stem = STEM + suffix
     samples: list[Sample] = []
     if trainer.is_global_zero:
         origins = origins_in(trainer, torch.arange(len(table.counts), device="cpu"))
         first, _ = failed_samples(trainer, table)
-        with reporting(trainer, f"{STEM}.csv and {STEM}.pt cannot be written to {folder}"):
-            said = _write_scores(table, folder, origins, first)
+        with reporting(trainer, f"{stem}.csv and {stem}.pt cannot be written to {folder}"):
+            said = _write_scores(table, folder, origins, first, suffix)
         with reporting(trainer, "The hardest samples cannot be shown"):
             samples = _hardest(trainer, table, origins, first)
             rows = [[_index(x), f"{x.score:.3g}", x.label, x.prediction, x.text] for x in samples]
-            save_file(folder, HARD_SAMPLES, json.dumps(rows).encode())
+            save_file(folder, HARD_SAMPLES.format(suffix=suffix), json.dumps(rows).encode())
     images = [sample for sample in samples if sample.image is not None]
     # Only rank 0 knows whether there are images, and publishing is a collective.
     if save_figure and reduce_max(trainer, [len(images)])[0]:
-        figure = publish_if_possible(trainer, partial(_draw, images), STEM, f"{STEM}/hardest")
-        is_saved = f"{STEM}.png" in figure
-        said = figure + (detail(said, f" All scores: {STEM}.csv") if is_saved and said else said)
+        draw = partial(_draw, images)
+        figure = publish_if_possible(trainer, draw, STEM, f"{STEM}/hardest", suffix=suffix)
+        if said and f"{stem}.png" in figure:  # names the folder already
+            said = f" All scores: {stem}.csv"
+        said = figure + said
     return said
 
 
@@ -78,10 +80,10 @@ def _index(sample: Sample) -> str:
 
 
 def _write_scores(
-    table: SampleTable, folder: str, origins: Origins, first: Sequence[int] = ()
+    table: SampleTable, folder: str, origins: Origins, first: Sequence[int] = (), suffix: str = ""
 ) -> str:
     """Write the tables, and return the sentence that says where."""
-    files, stem = get_filesystem(folder), f"{folder.rstrip('/')}/{STEM}"
+    files, stem = get_filesystem(folder), f"{folder.rstrip('/')}/{STEM}{suffix}"
     columns = {
         "score": table.scores,
         "visits": table.counts,
@@ -100,7 +102,7 @@ def _write_scores(
             file.write(lines)
     with files.open(f"{stem}.pt", "wb") as file:
         torch.save(columns, file)
-    return path("All scores", f"{stem}.csv")
+    return f" All scores: {stem}.csv"
 
 
 def _lines(*columns: NDArray[Any]) -> bytes:

@@ -21,7 +21,12 @@ from torch.utils.data import DataLoader
 from lightning_sgd._inputs._errors import deliberate
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, warn_outside_intended_use
-from lightning_sgd._run._message import action, detail
+from lightning_sgd._run.finding import (
+    Finding,
+    result,
+    with_advice,
+    with_details,
+)
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors.batches import clone_batch
 from lightning_sgd._tensors.distributed import reduce_max, reduce_sum
@@ -34,6 +39,7 @@ from lightning_sgd.callbacks._monitoring.extra_batches import (
     spread_batches,
 )
 from lightning_sgd.callbacks._monitoring.gradient_collector import holds_whole_model
+from lightning_sgd.callbacks._monitoring.messages import not_measured
 from lightning_sgd.callbacks._monitoring.module_state import training_devices
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.callbacks.input_span_monitor.layer_inputs import (
@@ -232,37 +238,42 @@ class InputSpanMonitor(Monitor):
             for quantity, value in zip(QUANTITIES, row, strict=True)
         }
 
-    def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return how many layers are measured."""
         return f"spans of the inputs of {_count(len(self.layers))}, from up to {self._num_batches} batches"
 
-    def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Describe the layer with the largest orthogonal component, and how that component changed."""
         few = self.too_few(trainer, len(self.looks), enough=2)
         if not self.layers:
-            return "all layers were skipped. Raise `max_batches`, or set `max_cost=None`."
+            advice = "Raise `max_batches`, or set `max_cost=None`."
+            return [not_measured("all layers were skipped.", action=advice)]
         if not self.looks:
-            return "no inputs were measured." + few
+            return [with_advice(not_measured("no inputs were measured."), few)]
         first, last = self.looks[0], self.looks[-1]
         ratios = {name: row[2] for name, row in last["layers"].items() if math.isfinite(row[2])}
         if not ratios:
-            return f"no input was finite at step {last['step']}." + few
+            return [with_advice(not_measured(f"no input was finite at step {last['step']}."), few)]
         name = max(ratios, key=lambda each: ratios[each])
         rank, norm, ratio = last["layers"][name]
         if ratio < NEGLIGIBLE:
-            return f"the inputs of {_count(len(ratios))} span all directions." + few
+            finding = result(f"the inputs of {_count(len(ratios))} span all directions.")
+            return [with_advice(finding, few)]
         (num_inputs,) = (layer.num_inputs for layer in self._candidates if layer.name == name)
         begin = first["layers"].get(name, [math.nan] * 3)[1]
         has_changed = first is not last and math.isfinite(begin)
         before = f"{begin:.4g} at step {first['step']} and " if has_changed else ""
-        part = (
-            f"the part of the weight orthogonal to them had the norm {before}{norm:.4g} at step {last['step']}, "
-            f"{ratio:.1%} of the whole."
+        details = (
+            f"The part of the weight orthogonal to them had the norm {before}{norm:.4g} at step {last['step']}, "
+            f"{ratio:.1%} of the whole. It does not affect the outputs on these samples."
         )
-        found = f"the inputs of {name} span {rank:.0f} of {num_inputs} directions; "
-        found += detail(part, f"{ratio:.1%} of the weight's norm lies outside.")
-        advice = " That part does not affect the outputs on these samples; use weight decay to shrink it."
-        return found + action(advice, " Use weight decay to shrink that part.") + few
+        finding = result(
+            f"the inputs of {name} span {rank:.0f} of {num_inputs} directions; "
+            f"{ratio:.1%} of the weight's norm lies outside.",
+            action="Use weight decay to shrink that part.",
+            details=details,
+        )
+        return [with_details(finding, few)]
 
     def state_dict(self) -> dict[str, Any]:
         """Return the first and the last measurement, and the state of the schedule."""

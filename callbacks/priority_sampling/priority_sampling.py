@@ -21,10 +21,14 @@ from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._lightning.loops import discard_train_dataloader
 from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._run.finding import (
+    result,
+)
 from lightning_sgd._run.length import num_training_epochs, num_training_steps, run_progress
-from lightning_sgd._run.log import announce, is_log_due, log_metrics
+from lightning_sgd._run.log import is_log_due, log_metrics
 from lightning_sgd._run.observer import observe
 from lightning_sgd._run.preflight import preflight
+from lightning_sgd._run.reporter import FindingStore, Reporter, report_findings
 from lightning_sgd._tensors.distributed import gather_numbers
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks.priority_sampling.borrowed import replace_train_dataloader
@@ -58,7 +62,7 @@ if TYPE_CHECKING:
 
 
 @check_arguments
-class PrioritySampling(TrainerCallback):
+class PrioritySampling(Reporter, TrainerCallback):
     r"""Draw samples with a high score more often, and weight their losses (importance sampling).
 
     Sample i of N has a score :math:`s_i`, measured when it was last trained on. It is drawn with probability
@@ -147,6 +151,7 @@ class PrioritySampling(TrainerCallback):
         "priority/effective_share",
         "priority/never_drawn",
     )
+    _message_name = "PrioritySampling"
 
     def __init__(
         self,
@@ -210,6 +215,7 @@ class PrioritySampling(TrainerCallback):
         self._is_passive, self._warned = False, False
         self._is_data_checked = True  # stays so with the user's own sampler
         self._told_at = -1  # optimizer steps when the values of an epoch were logged
+        self._finding_store = FindingStore()
 
     @property
     def state_key(self) -> str:
@@ -270,6 +276,7 @@ class PrioritySampling(TrainerCallback):
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Observe which hooks preprocess the batches, for the passes that refresh the scores."""
+        self._clear_findings(trainer)
         if self.run is None and not self._is_passive:
             discard_train_dataloader(trainer)  # older releases keep that of LearningRateFinder
         if self.refresh_every_n_epochs is not None:
@@ -287,7 +294,7 @@ class PrioritySampling(TrainerCallback):
         self._check_data(trainer)
         settings, sampler = self._everything(), self._running.sampler
         warn_of_run_length(trainer, settings)
-        announce(trainer, "PrioritySampling", "start", describe_start(trainer, sampler, settings))
+        self._announce_start(trainer, describe_start(trainer, sampler, settings))
 
     # Training.
 
@@ -343,7 +350,7 @@ class PrioritySampling(TrainerCallback):
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Announce the effective sample size and the hardest samples, and save the figure."""
         if self._is_passive:
-            rank_zero_info("PrioritySampling: see the earlier instance.")
+            report_findings(trainer, self, [result("see the earlier instance.")])
         else:
             # The scores of an unfinished group stay out of the sampler, so that a later checkpoint resumes exactly.
             self._running.exchange_scores()
@@ -351,7 +358,7 @@ class PrioritySampling(TrainerCallback):
                 # The training ended within an epoch.
                 log_metrics(trainer, self._shares(self._running.spread()))
             figure = self._save_figure(trainer)
-            announce(trainer, "PrioritySampling", "end", self._running.conclusion() + figure)
+            report_findings(trainer, self, self._running.make_findings(), files=figure)
 
     def on_save_checkpoint(
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -9,7 +10,11 @@ from lightning.pytorch import Trainer
 from torch import Tensor
 
 from lightning_sgd._capture.batch_rows import UNKNOWN
-from lightning_sgd.callbacks._monitoring.origins import describe_indices
+from lightning_sgd._run.finding import (
+    Finding,
+    with_details,
+)
+from lightning_sgd.callbacks._monitoring.origins import Samples
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -66,16 +71,24 @@ def draw_priorities(history: PriorityHistory, probabilities: Tensor) -> Figure:
     return figure
 
 
-def hardest(trainer: Trainer, scores: Tensor, classes: Tensor, by_token: bool) -> str:
-    """Name the three classes and ten samples with the largest scores, to continue a sentence."""
-    rows = [] if by_token else hardest_classes(scores, classes, 3)
-    named = ", ".join(f"{number} ({score:.2g})" for number, score in rows)
-    said = f"; hardest classes {named}" if rows else ""
-    if rows := hardest_samples(scores, 10):
-        indices, notes = zip(*((i, f" ({x:.{2 + by_token}g})") for i, x in rows), strict=True)
-        said += f"; hardest samples{' by loss per token:' * by_token} "
-        said += describe_indices(trainer, indices, notes)
-    return said
+def with_hardest(
+    finding: Finding, trainer: Trainer, scores: Tensor, classes: Tensor, by_token: bool
+) -> Finding:
+    """Add the three classes and ten samples with the largest scores, and the advice to check them."""
+    if not by_token and (rows := hardest_classes(scores, classes, 3)):
+        named = ", ".join(f"{number} ({score:.2g})" for number, score in rows)
+        finding = with_details(finding, f"Hardest classes: {named}.")
+    if not (rows := hardest_samples(scores, 10)):
+        return finding
+    samples = Samples.locate(trainer, [index for index, _ in rows])
+    digits = 3 if by_token else 2
+    named = samples.describe(len(rows), [f" ({score:.{digits}g})" for _, score in rows])
+    title = "Hardest samples by loss per token" if by_token else "Hardest samples"
+    finding = with_details(finding, f"{title}: {named}.", samples.describe_in_subset(len(rows)))
+    advice = f"Check the hardest samples for wrong labels, first at indices {samples.describe(3)}."
+    return replace(
+        finding, action=finding.action or advice, values={**finding.values, **samples.values}
+    )
 
 
 def hardest_samples(scores: Tensor, num: int) -> list[tuple[int, float]]:

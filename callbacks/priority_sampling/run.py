@@ -23,15 +23,19 @@ from lightning_sgd._capture.step_scores import StepScores
 from lightning_sgd._capture.torch_internals import capture_obstacle
 from lightning_sgd._capture.transfer import BatchTransfer
 from lightning_sgd._inputs.validation import warn_at_user_line
-from lightning_sgd._run._message import action, detail, returns_str
+from lightning_sgd._run.finding import (
+    Finding,
+    capitalized,
+    diverged,
+    with_advice,
+)
 from lightning_sgd._tensors.batches import clone_batch
 from lightning_sgd._tensors.devices import to_host
 from lightning_sgd._tensors.distributed import gather_numbers
 from lightning_sgd._tensors.samples import num_samples
 from lightning_sgd.callbacks._monitoring.origins import (
-    assumes_random_labels,
+    assuming_random_labels,
     describe_classes,
-    describe_indices,
 )
 from lightning_sgd.callbacks.priority_sampling.borrowed import side_effect_free_eval
 from lightning_sgd.callbacks.priority_sampling.candidates import check_selectable, take_candidates
@@ -39,8 +43,7 @@ from lightning_sgd.callbacks.priority_sampling.exchange import ScoredBatch, exch
 from lightning_sgd.callbacks.priority_sampling.fingerprint import Fingerprint
 from lightning_sgd.callbacks.priority_sampling.report import (
     PriorityHistory,
-    hardest,
-    hardest_samples,
+    with_hardest,
 )
 from lightning_sgd.functional.sampling._score_gap import hard_classes
 from lightning_sgd.functional.sampling.priority_sampling import (
@@ -321,50 +324,58 @@ class PriorityRun:
         values = priority_values(table.scores, 1e-3 * float(table.scores.mean()), 1.0)
         return values / values.sum()
 
-    @returns_str
-    def conclusion(self) -> str:
-        """Report how concentrated sampling was and which samples are hardest, then what to do."""
-        table, spread = self.sampler.table, self.spread()
-        share = effective_sample_size(spread) / len(spread)
-        never = table.never_drawn
-        if self.selection is None:
-            none = ", so it had no effect" if self.num_by_priority == 0 else ""
-            drawn = f"{self.num_by_priority} of {self.num_batches} batches drawn by priority{none}"
-        else:
-            rows = f"{self.num_trained} of {self.num_rows} rows"
-            drawn = f"{rows} trained on in {self.num_batches} batches"
+    def make_findings(self) -> list[Finding]:
+        """Report how concentrated sampling was, and which samples and classes are hardest."""
+        finding = self._judge_draws()
         if self._has_diverged:
-            advice = "Check the data for NaN, or try a lower learning rate."
-            return f"{drawn}; no score of the last batch is finite. {advice}"
-        by_token, classes = self.token_losses is not None, torch.from_numpy(self.classes)
-        scores = table.scores if self.token_losses is None else self.token_losses
-        scores = scores if by_token else scores.where(table.measured_at >= 0, UNKNOWN)
-        named = hardest(self.module.trainer, scores, classes, by_token)
-        concentration = (
-            f"effective sample size {share:.0%} of {len(spread)}, {never:.1%} never drawn"
-        )
-        hard = hard_classes(scores, classes)
-        found = f"; {describe_classes(hard, classes)}." if hard else "."
+            summary = "training diverged: no score of the last batch is finite."
+            return [diverged(summary, details=capitalized(finding.summary))]
+        table = self.sampler.table
+        classes = torch.from_numpy(self.classes)
+        scores = self.token_losses
+        if scores is None:
+            scores = table.scores.where(table.measured_at >= 0, UNKNOWN)
+        by_token = self.token_losses is not None
+        finding = with_hardest(finding, self.module.trainer, scores, classes, by_token)
         if self._has_varying_labels and not self._warned_of_labels:
-            found += assumes_random_labels()
-        return drawn + detail(f"; {concentration}{named}") + found + self._advice(scores)
+            finding = assuming_random_labels(finding)
+        if not (hard := hard_classes(scores, classes)):
+            return [finding]
+        summary = f"{describe_classes(hard, classes)}."
+        hard_class = Finding(
+            severity="info", code="hard_class", summary=summary, values={"classes": hard}
+        )
+        return [finding, hard_class]
 
-    def _advice(self, scores: Tensor) -> str:
-        if self.selection is None and self.num_by_priority == 0 and self.sampler.is_warming_up:
-            return " Train for more epochs or lower `warmup_epochs`."
-        if (
-            self.token_losses is not None
-            and isinstance(self.score, str)
-            and self.score != "loss_per_token"
-        ):
-            return f" `{self.score}` favors long sequences; set `score` to `loss_per_token` to sample by difficulty."
-        top = [index for index, _ in hardest_samples(scores, 3)]
-        if not top:
-            return ""
-        printed = " Check the hardest samples for wrong labels, first at indices "
-        # Only the full message has the positions in a subset.
-        printed += describe_indices(self.module.trainer, top).partition(" (")[0] + "."
-        return action(" Check these dataset indices for wrong labels or corrupt data.", printed)
+    def _judge_draws(self) -> Finding:
+        spread = self.spread()
+        fraction = effective_sample_size(spread) / len(spread)
+        never = self.sampler.table.never_drawn
+        if self.selection is None:
+            drawn = f"{self.num_by_priority} of {self.num_batches} batches drawn by priority"
+        else:
+            drawn = f"{self.num_trained} of {self.num_rows} rows trained on in {self.num_batches} batches"
+        finding = Finding(
+            severity="info",
+            code="sampled_by_priority",
+            summary=f"{drawn}.",
+            details=f"Final effective sample size {fraction:.0%} of {len(spread)}, {never:.1%} never drawn.",
+            values={"effective_fraction": fraction, "never_drawn": never},
+        )
+        if self.selection is None and self.num_by_priority == 0:
+            finding = replace(finding, code="no_effect", summary=f"it had no effect: {drawn}.")
+            if self.sampler.is_warming_up:
+                return with_advice(finding, "Train for more epochs or lower `warmup_epochs`.")
+            return finding
+        is_sum = isinstance(self.score, str) and self.score != "loss_per_token"
+        if self.token_losses is not None and is_sum:
+            return replace(
+                finding,
+                code="length_bias",
+                summary=f"`{self.score}` favors long sequences: {drawn}.",
+                action="Set `score` to `loss_per_token` to sample by difficulty.",
+            )
+        return finding
 
     def state_dict(self) -> dict[str, Any]:
         """Return scores, prefetched draws, generators and history."""

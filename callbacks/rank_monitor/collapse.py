@@ -10,7 +10,9 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from lightning_sgd._run._message import action, detail
+from lightning_sgd._run.finding import (
+    Finding,
+)
 from lightning_sgd.callbacks._monitoring.layer_names import elide
 from lightning_sgd.callbacks.rank_monitor.feature_hooks import DATA, LEARNED, Inputs
 from lightning_sgd.functional.spectra.features import choose_rows, rank_and_variation
@@ -26,9 +28,9 @@ MAX_RANGE = 0.1
 PATIENCE = 200, 20
 """Steps after which features count that have never varied: during a run, and at its end."""
 EXTREMES = {
-    "feature_rank": (min, " lowest rank {:.1f}"),
-    "feature_variation": (min, " lowest variation {:.2g}"),
-    "dead_fraction": (max, " up to {:.0%} inactive units"),
+    "feature_rank": (min, "lowest rank {:.1f}"),
+    "feature_variation": (min, "lowest variation {:.2g}"),
+    "dead_fraction": (max, "up to {:.0%} inactive units"),
 }
 
 
@@ -93,30 +95,40 @@ class Summary:
         return Features(*found, first, since, is_dead)
 
 
-def describe_collapse(latest: Mapping[str, Features]) -> str:
-    """Return the first layer whose input has collapsed or died, with remedies; empty if there is none."""
+def find_collapse(latest: Mapping[str, Features]) -> Finding | None:
+    """Return the first layer whose input has collapsed or died, with remedies, if there is one."""
     if not (found := [(x.since, x.order, name) for name, x in latest.items() if x.since >= 0]):
-        return ""
+        return None
     step, _, name = min(found)
-    where = f" by step {step:.0f}, first at the input of " + detail(name, elide(name, 40))
-    where += detail(f" (layers affected: {len(found)})") + "."
     if latest[name].is_dead:
-        remedy = " Lower the learning rate, reinitialize the layer before it, or add normalization or a LeakyReLU."
-        return "all units are dead" + where + action(remedy)
-    remedy = " Lower or warm up the learning rate, or use pre-norm; a self-supervised loss may need a stop-gradient."
-    cause = detail(" They hardly differ between samples.")
-    return "the features collapsed" + where + cause + action(remedy)
+        code = "dead_units"
+        verdict = "all units are dead"
+        evidence = "are zero"
+        remedy = "Lower the learning rate, reinitialize the layer before it, or add normalization or a LeakyReLU."
+    else:
+        code = "feature_collapse"
+        verdict = "the features collapsed"
+        evidence = "hardly differ between samples"
+        remedy = "Lower or warm up the learning rate, or use pre-norm; a self-supervised loss may need a stop-gradient."
+    return Finding(
+        severity="warning",
+        code=code,
+        summary=f"{verdict} by step {step:.0f}, first at the input of {elide(name, 40)}.",
+        action=remedy,
+        details=f"The inputs of {name} {evidence} (layers affected: {len(found)}).",
+        values={"layer": name, "step": int(step), "num_layers": len(found)},
+    )
 
 
 def describe_extremes(latest: Mapping[str, Features], step: int, end: int) -> str:
     """Return a sentence with the extreme values at ``step``, which judges none of them; training ended at ``end``."""
-    layers, said = {name: x for name, x in latest.items() if x.origin > DATA} or latest, ""
+    layers = {name: x for name, x in latest.items() if x.origin > DATA} or latest
+    parts = []
     for key, (extreme, text) in EXTREMES.items():
-        if known := [
-            (value, name) for name, x in layers.items() if (value := getattr(x, key)) >= 0
-        ]:
+        known = [(value, name) for name, x in layers.items() if (value := getattr(x, key)) >= 0]
+        if known:
             value, name = extreme(known)
-            limit = f" of {layers[name].max_rank:.0f}" * (key == "feature_rank")
-            short = ("," if said else ":") + text.format(value)
-            said += detail(f"{short}{limit} ({name})", short * (key != "feature_variation"))
-    return said and " Features" + f" at step {step}" * (step < end) + said + "."
+            limit = f" of {layers[name].max_rank:.0f}" if key == "feature_rank" else ""
+            parts.append(f"{text.format(value)}{limit} ({name})")
+    when = f" at step {step}" if step < end else ""
+    return f"Features{when}: {', '.join(parts)}." if parts else ""

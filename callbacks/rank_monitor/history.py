@@ -11,8 +11,6 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from lightning_sgd._run._message import detail, returns_str
-
 NORM = "frobenius_norm"
 HEADLINES = ("effective_rank", "stable_rank")
 DEAD = 1e-6
@@ -68,7 +66,6 @@ def mean_over_alive(values: Tensor, alive: Tensor) -> Tensor:
     return torch.where(alive, values, 0.0).sum(dim=-1) / alive.sum(dim=-1)
 
 
-@returns_str
 def describe_falls(
     quantity: str, names: Sequence[str], times: Sequence[int], values: Tensor, alive: Tensor
 ) -> str:
@@ -87,32 +84,33 @@ def describe_falls(
         rank of 2 matrices went from 7.0 to 5.0 in 9 steps
         largest drop in a, from 8.0 to 4.0, half of it by step 9
     """
-    said, dead = "", [name for name, lives in zip(names, alive[-1], strict=True) if not lives]
+    series = Series(quantity, list(times), values, alive)
+    parts = []
     if alive[-1].any():
-        said = _describe_mean(quantity, times, values, alive)
-        falls = {}
-        for layer in alive[-1].nonzero()[:, 0].tolist():
-            lives = alive[:, layer].tolist()
-            own = [time for time, is_alive in zip(times, lives, strict=True) if is_alive]
-            falls[names[layer]] = find_fall(own, values[alive[:, layer], layer].double())
-        name, most = max(falls.items(), key=lambda item: item[1].share)
-        if most.share >= 0.01:
-            drop = f"; largest drop in {name}"
-            size = (
-                f", from {most.first:.1f} to {most.last:.1f}, half of it by step {most.half_time}"
-            )
-            said += detail(drop + size, "" if dead else drop)
-        else:
-            said += "; none fell by more than 1 %"
-    if dead:
+        parts += [describe_mean(series), describe_largest_fall(series, names)]
+    if dead := [name for name, lives in zip(names, alive[-1], strict=True) if not lives]:
         more = f" and {len(dead) - MAX_NAMED:,} more" if len(dead) > MAX_NAMED else ""
-        first = dead[0] + f" and {len(dead) - 1:,} more" * (len(dead) > 1)
-        said += f"{said and '; '}dead: " + detail(", ".join(dead[:MAX_NAMED]) + more, first)
-    return said
+        parts.append(f"dead: {', '.join(dead[:MAX_NAMED])}{more}")
+    return "; ".join(parts)
 
 
-def _describe_mean(quantity: str, times: Sequence[int], values: Tensor, alive: Tensor) -> str:
+def describe_largest_fall(series: Series, names: Sequence[str]) -> str:
+    """Describe the layer whose measure fell most, among those that are alive; there must be one."""
+    _, times, values, alive = series
+    falls = {}
+    for layer in alive[-1].nonzero()[:, 0].tolist():
+        lives = alive[:, layer].tolist()
+        own = [time for time, is_alive in zip(times, lives, strict=True) if is_alive]
+        falls[names[layer]] = find_fall(own, values[alive[:, layer], layer].double())
+    name, most = max(falls.items(), key=lambda item: item[1].share)
+    if most.share >= 0.01:
+        return f"largest drop in {name}, from {most.first:.1f} to {most.last:.1f}, half of it by step {most.half_time}"
+    return "none fell by more than 1 %"
+
+
+def describe_mean(series: Series) -> str:
     """Describe the mean as it is logged: at each time over the layers that are alive then."""
+    quantity, times, values, alive = series
     means = mean_over_alive(values, alive)
     known = alive.any(dim=-1).nonzero()[:, 0].tolist()  # at the start all layers may be zero
     begin, end = (int(alive[look].sum()) for look in (known[0], -1))
@@ -219,7 +217,6 @@ class RankHistory:
         alive = self.alive(torch.stack([self.tables[look] for look in looks]))
         return Series(key.replace("_", " "), [self.times[look] for look in looks], values, alive)
 
-    @returns_str
     def describe(self, names: Sequence[str], end: int) -> str:
         """Describe the headline in one line; ``end`` is the step at which training ended."""
         quantity, times, values, alive = self.headline()

@@ -24,22 +24,34 @@ from lightning_sgd._inputs.validation import (
     warn_outside_intended_use,
 )
 from lightning_sgd._lightning.namespaces import is_instance
-from lightning_sgd._run._message import action, detail
+from lightning_sgd._run._message import detail
+from lightning_sgd._run.finding import (
+    Finding,
+    full_text,
+    with_advice,
+    with_caveat,
+    with_details,
+)
 from lightning_sgd._run.length import steps_per_batch
 from lightning_sgd._tensors.distributed import reduce_sum
 from lightning_sgd._tensors.shards import free_gathered_weights, is_sharded, refuse_flattened_model
-from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks._monitoring.layer_names import elide
 from lightning_sgd.callbacks._monitoring.look_schedule import LookKind, Sizes
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
-from lightning_sgd.callbacks.rank_monitor.adapters import AdapterRank, describe_adapters
+from lightning_sgd.callbacks.rank_monitor.adapters import AdapterRank, judge_adapters
 from lightning_sgd.callbacks.rank_monitor.bound import BoundTracker
 from lightning_sgd.callbacks.rank_monitor.collapse import (
     EXTREMES,
-    describe_collapse,
     describe_extremes,
+    find_collapse,
 )
 from lightning_sgd.callbacks.rank_monitor.features import FeatureTracker
+from lightning_sgd.callbacks.rank_monitor.findings import (
+    MIN_STEPS,
+    find_dead_matrices,
+    rule_out_collapse,
+    with_trend,
+)
 from lightning_sgd.callbacks.rank_monitor.heat_map import STEM, draw_heat_map
 from lightning_sgd.callbacks.rank_monitor.history import RankHistory, mean_over_alive
 from lightning_sgd.callbacks.rank_monitor.rotation import Rotation, estimate_cost
@@ -115,7 +127,8 @@ class RankMonitor(Monitor):
           - with ``log_bound``, the theoretical bound on the relative rank, and the fraction of matrices for which it
             is vacuous
 
-    The closing message reports how much of r the adapters use and which rank fell most. A heat map shows all matrices.
+    ``findings`` says whether anything collapsed, how much of r the adapters use, and which rank fell most. A heat map
+    shows all matrices.
 
     Cost: about m²n + 4/3·m³ operations per m × n matrix with m ≤ n, or 2(m + n)r² per adapter, divided among the ranks,
     and four small all-reduces. The first and the final measurement cover all matrices. Those in between take them in
@@ -440,12 +453,12 @@ class RankMonitor(Monitor):
 
     def _record_features(self, trainer: Trainer) -> dict[str, float]:
         """Measure what was observed, warn of a new collapse, and return the values to log."""
-        is_known = self._is_final or describe_collapse(self._features.latest())
+        is_known = self._is_final or find_collapse(self._features.latest())
         if not (self.measure_features and self._features.measure(trainer, self._is_final)):
             return {}
         latest = self._features.latest()
-        if (found := describe_collapse(latest)) and trainer.is_global_zero and not is_known:
-            warn_at_user_line(f"RankMonitor found that {found}")
+        if (found := find_collapse(latest)) and trainer.is_global_zero and not is_known:
+            warn_at_user_line(f"RankMonitor found that {full_text([found])}")
         values = {"rank/num_collapsed": float(sum(each.since >= 0 for each in latest.values()))}
         for key in EXTREMES:
             known = {name: x for name, each in latest.items() if (x := getattr(each, key)) >= 0}
@@ -491,7 +504,7 @@ class RankMonitor(Monitor):
             if isinstance(matrix, LoRAUpdate)
         }
 
-    def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return the measures and the number of matrices."""
         names = ", ".join(key for key in self.spectra.keys if key != NORM)
         said = detail(names, "rank") + f" of {len(self.matrices)} weight matrices"
@@ -508,42 +521,48 @@ class RankMonitor(Monitor):
             return said + f", with a bound for {applies} of them"
         return said + ", the bound is not applicable" + detail(" to this optimizer or precision")
 
-    def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Return how much of r the adapters use, which other ranks fell, and the state of the features."""
-        adapters, has_dead = self._adapters(), False
-        finding, advice = describe_adapters(list(adapters.values())) if adapters else ("", "")
-        advice, row = action(advice), self.spectra.keys.index(NORM)
-        if num := sum(bool(self.history.tables[0][row, index] > 0) for index in adapters):
-            advice += (
-                f" {num} did not start at zero"
-                + detail(", so their rank is not that of their change in this run")
-                + "."
-            )
-        if others := [index for index in range(len(self._names)) if index not in adapters]:
-            history = self.history.select(others)
-            fall = history.describe([self._names[index] for index in others], trainer.global_step)
-            has_dead = not history.alive(history.tables[-1]).all()
-            rest = detail(f"; in the other layers, {fall}", "; other matrices are dead" * has_dead)
-            finding = finding + rest if finding else fall
-            if has_dead:
-                advice += action(
-                    " Dead matrices have vanished or are not finite: check weight decay and learning rate."
-                )
-        latest, times = self._features.latest(), self._features.times
-        numbers = describe_extremes(latest, times[-1], trainer.global_step) if times else ""
-        advice += self.too_few(trainer, len(self.history.headline().times))
-        if not (collapse := describe_collapse(latest)):
-            return finding + "." + (detail(numbers) if has_dead else numbers) + advice
-        if has_dead:  # the likely cause
-            also = detail(f" Also, {collapse}{numbers}", " Features collapsed too.")
-            return finding + "." + also + advice
-        return collapse + detail(f"{numbers} In the weights, {finding}.{advice}")
+    def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+        """Return whether anything has collapsed or died, and how much of r the adapters use."""
+        end = trainer.global_step
+        adapters = self._adapters()
+        others = [index for index in range(len(self._names)) if index not in adapters]
+        names = [self._names[index] for index in others]
+        history = self.history.select(others)
+        latest = self._features.latest()
+        step = max(self._features.times, default=end)
+
+        # Dead matrices come first, as the likely cause of a collapse.
+        problems = [find_dead_matrices(history, names), find_collapse(latest)]
+        findings = [each for each in (*problems, self._judge_adapters(adapters, end)) if each]
+        if any(problems) or any(each.severity == "warning" for each in findings):
+            verdict = findings.pop(0)
+        else:
+            verdict = rule_out_collapse(latest, step, end, pl_module)
+
+        few = self.too_few(trainer, len(self.history.headline().times))
+        if not (any(problems) or adapters or few):
+            verdict = with_trend(verdict, history, names)
+        elif others:
+            where = "other layers" if adapters else "weights"
+            verdict = with_details(verdict, f"In the {where}, {history.describe(names, end)}.")
+        verdict = with_details(verdict, describe_extremes(latest, step, end))
+        return [with_advice(verdict, few), *findings]
+
+    def _judge_adapters(self, adapters: dict[int, AdapterRank], step: int) -> Finding | None:
+        if not adapters:
+            return None
+        finding = judge_adapters(list(adapters.values()), is_early=step < MIN_STEPS)
+        first_norms = self.history.tables[0][self.spectra.keys.index(NORM)]
+        if num := sum(bool(first_norms[index] > 0) for index in adapters):
+            caveat = f"{num} did not start at zero, so their rank is not that of their change in this run."
+            return with_caveat(finding, caveat)
+        return finding
 
     def publish(self, trainer: Trainer) -> str:
         """Publish the heat map."""
         if not self.save_figure:
             return ""
-        return publish_if_possible(trainer, self._heat_map, STEM, "rank/heat_map", "heat map")
+        return self._publish_figure(trainer, self._heat_map, STEM, "rank/heat_map", "heat map")
 
     def state_dict(self) -> dict[str, Any]:
         """Return the history, and the state of the schedule."""

@@ -5,6 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from lightning_sgd._run._message import detail
+from lightning_sgd._run.finding import (
+    Finding,
+    diverged,
+    result,
+)
 from lightning_sgd.callbacks.tail_averaging.averaged_weights import AveragedWeights
 
 
@@ -24,24 +29,25 @@ def describe_average(
     return what + detail(f", updated {every}; {used}")
 
 
-def describe_result(weights: AveragedWeights, first_step: int, last_step: int, holders: str) -> str:
+def judge_average(
+    weights: AveragedWeights, first_step: int, last_step: int, holders: str
+) -> Finding:
     """Say what is in the average and how to get it, or why it is useless."""
     if not weights.num_updates:
-        return (
-            f"no average: the run ended at step {last_step}, before averaging began at step {first_step}. Set "
-            "`start` or `every_n_steps` to a smaller number."
+        return result(
+            f"no average: the run ended at step {last_step}, before averaging began at step {first_step}.",
+            action="Set `start` or `every_n_steps` to a smaller number.",
         )
     what = f"average of {count_iterates(weights.num_updates)}"
     if not weights.is_finite():
-        return f"{what}, which is not finite: training diverged. Lower the learning rate or check the data."
+        return diverged(f"training diverged: the {what} is not finite.")
     if weights.kind == "ema" and (weight := weights.decay ** (weights.num_updates - 1)) > 0.5:
         what += f", {weight:.0%} of it the first one (lower `decay` for a run this short)"
+    details = "`average_of(path)` reads the average from any full checkpoint."
     if holders:
-        return f"{what}, kept in {holders}." + detail(
-            " `average_of(path)` reads it from any full checkpoint."
-        )
-    found = f"{what}; the module holds the last weights. Set `keep_average=True` to leave the average in it"
-    return found + detail(", or use `average_of(path)` on a full checkpoint") + "."
+        return result(f"{what}, kept in {holders}.", details=details)
+    action = "Set `keep_average=True` to leave the average in the module."
+    return result(f"{what}; the module holds the last weights.", action=action, details=details)
 
 
 def count_iterates(num_iterates: int) -> str:

@@ -29,12 +29,12 @@ from lightning_sgd._lightning.loops import before_end_hooks
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._run.length import num_training_steps
-from lightning_sgd._run.log import announce
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.protocols import HasReplicas, SharesWeights
+from lightning_sgd._run.reporter import FindingStore, Reporter, report_findings
 from lightning_sgd._run.tail_start import expect_tail_start, is_before_tail, num_steps_before_tail
+from lightning_sgd._run.worker_results import WorkerResults
 from lightning_sgd._tensors.shards import is_sharded, refuse_flattened_model
-from lightning_sgd.callbacks._monitoring.worker_results import WorkerResults
 from lightning_sgd.callbacks._training._renamed_keys import RenamedKeys
 from lightning_sgd.callbacks.tail_averaging._own_average import OwnAverage
 from lightning_sgd.callbacks.tail_averaging._renaming import renamed, renamer
@@ -48,7 +48,7 @@ from lightning_sgd.callbacks.tail_averaging.last_weights import has_weights, sam
 from lightning_sgd.callbacks.tail_averaging.messages import (
     count_iterates,
     describe_average,
-    describe_result,
+    judge_average,
 )
 from lightning_sgd.callbacks.tail_averaging.module_weights import Hold, ModuleWeights, load_weights
 from lightning_sgd.callbacks.tail_averaging.requirements import refuse_other_averages
@@ -78,7 +78,7 @@ class LoopPatches(Patches):
 
 
 @check_arguments
-class TailAveraging(TrainerCallback):
+class TailAveraging(Reporter, TrainerCallback):
     r"""Average the weights over the last part of a run (as in SWA) or exponentially (EMA), and evaluate the average.
 
     With the weights :math:`w_t` after step t of T, the average is
@@ -131,6 +131,8 @@ class TailAveraging(TrainerCallback):
         Gradient Descent for Least Squares Regression. JMLR 18, 2018.
     """
 
+    _message_name = "TailAveraging"
+
     def __init__(
         self,
         start: int | float = START,
@@ -174,6 +176,7 @@ class TailAveraging(TrainerCallback):
         self._was_trainable: dict[int, bool] = {}  # by `id`, at the last step of its optimizer
         self._reset()
         check_saves_after_fit(_check_saved_weights)
+        self._finding_store = FindingStore()
 
     def _reset(self) -> None:
         self._weights.reset()
@@ -249,6 +252,7 @@ class TailAveraging(TrainerCallback):
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Reject flattened parameters."""
+        self._clear_findings(trainer)
         refuse_flattened_model(pl_module, "TailAveraging")
         self._loop_patches.wrap(trainer.fit_loop, "run", partial(self._train, trainer, pl_module))
 
@@ -285,7 +289,7 @@ class TailAveraging(TrainerCallback):
         self._weights_only.attach(trainer, values if "validate" in self.use_for else dict)
         if self.use_for or self.keep_average:
             self._own_average.attach(trainer)
-        announce(trainer, "TailAveraging", "start", self._introduction(pl_module))
+        self._announce_start(trainer, self._introduction(pl_module))
 
     def on_before_optimizer_step(
         self, trainer: Trainer, pl_module: LightningModule, optimizer: Optimizer
@@ -322,8 +326,8 @@ class TailAveraging(TrainerCallback):
         first = self._first_step + self.every_n_steps
         holders = "the module" if self._module_weights.hold is Hold.ENDING else ""
         holders += " and its checkpoints" if holders and self._saves_average(trainer) else ""
-        result = describe_result(self._weights, first, trainer.global_step, holders)
-        announce(trainer, "TailAveraging", "end", result)
+        finding = judge_average(self._weights, first, trainer.global_step, holders)
+        report_findings(trainer, self, [finding])
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Leave the average to the process that started this one."""

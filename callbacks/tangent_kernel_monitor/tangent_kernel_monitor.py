@@ -20,12 +20,20 @@ from lightning_sgd._inputs.validation import (
     expect_whole,
     is_finite_at_least,
 )
-from lightning_sgd._run._message import action, detail
+from lightning_sgd._run._message import detail
+from lightning_sgd._run.finding import (
+    Finding,
+    diverged,
+    result,
+    sentences,
+    with_advice,
+    with_details,
+)
 from lightning_sgd._run.preflight import steps_left
 from lightning_sgd._tensors.distributed import gather_numbers, reduce_max
 from lightning_sgd._tensors.shards import refuse_sharded_model
 from lightning_sgd.callbacks._monitoring.extra_batches import side_effect_free
-from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
+from lightning_sgd.callbacks._monitoring.messages import not_measured
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.callbacks.tangent_kernel_monitor.cost import (
     WithProgress,
@@ -304,7 +312,7 @@ class TangentKernelMonitor(Monitor):
         self.outcomes.append([now.time, *found.values()])
         return found
 
-    def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return what is measured."""
         step, _ = descent_step(trainer, pl_module, self.lr)
         only = "" if step else f", without a forecast, because {self._no_step(trainer)}"
@@ -315,20 +323,24 @@ class TangentKernelMonitor(Monitor):
         how = detail(f", by {self.num_products} products with it{only}")
         return f"how fast the tangent kernel reduces the {loss} of {samples}" + how
 
-    def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Describe what further steps would learn, and whether the learning rate is too high."""
-        few, now = self.too_few(trainer, self._num_looks), self.last
+        few = self.too_few(trainer, self._num_looks).strip()
+        now = self.last
         if now is None:
-            return "no error was measured." + few
+            return [with_advice(not_measured("no error was measured."), few)]
         if not math.isfinite(now.residual):
-            return f"at step {now.time} the outputs of the network were not finite." + detail(few)
+            summary = (
+                f"training diverged: at step {now.time} the outputs of the network were not finite."
+            )
+            return [diverged(summary, details=few, step=now.time)]
         begin = f"at step {now.time} the residual is {now.residual:.3g}"
         if not now.residual:
-            return f"at step {now.time} nothing is left to learn." + detail(few)
+            return [result(f"at step {now.time} nothing is left to learn.", details=few)]
         if now.step is None:
             top = f"; the top curvature eigenvalue is {now.curve.largest_eigenvalue:.3g}."
-            remedy = f" There is no forecast, because {self._no_step(trainer)}: set `lr` to forecast plain SGD."
-            return begin + top + action(remedy) + few
+            remedy = f"There is no forecast, because {self._no_step(trainer)}: set `lr` to forecast plain SGD."
+            return [result(begin + top, action=remedy, details=few)]
         low, high = (f"{share:.1%}" for share in now.learned(now.num_steps))
         share = low if low == high else f"{low} to {high}"
         stability = now.step.lr * now.curve.largest_eigenvalue
@@ -340,14 +352,15 @@ class TangentKernelMonitor(Monitor):
         alone = alone if num_used < num_rows else ""
         more = f"{now.num_steps} more step{'' if now.num_steps == 1 else 's'}"
         is_unstable = stability > now.step.limit
-        forecast = f"; {more} would learn {share} of it{order}{alone}."
+        forecast = f"{more} would learn {share} of it{order}{alone}."
         limit = (
-            f" Learning rate times largest curvature is {stability:.3g}; above {now.step.limit:.3g} the error "
+            f"Learning rate times largest curvature is {stability:.3g}; above {now.step.limit:.3g} the error "
             f"{'grows' if is_unstable else 'would grow'}."
         )
         if is_unstable:
-            return begin + detail(forecast, ".") + limit + action(" Lower the learning rate.") + few
-        return begin + forecast + detail(limit + few)
+            finding = result(f"{begin}. {limit}", action="Lower the learning rate.")
+            return [with_details(finding, forecast, few)]
+        return [result(f"{begin}; {forecast}", details=sentences(limit, few))]
 
     def obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
         """Return the reason why nothing can be measured; ``None`` if there is none."""
@@ -364,7 +377,7 @@ class TangentKernelMonitor(Monitor):
         """Publish the figure, if there is a forecast."""
         if not self.save_figure or self.last is None or self.last.step is None:
             return ""
-        return publish_if_possible(trainer, self.plot, KEY, f"{KEY}/outlook")
+        return self._publish_figure(trainer, self.plot, KEY, f"{KEY}/outlook")
 
     def plot(self) -> Figure:
         """Plot the first and the last forecast, and compare all forecasts with their outcomes.

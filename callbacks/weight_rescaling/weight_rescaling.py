@@ -23,9 +23,13 @@ from lightning_sgd._inputs.validation import (
 from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._run._message import detail
-from lightning_sgd._run.log import announce, is_log_due, log_metrics, logger_names
+from lightning_sgd._run.finding import (
+    result,
+)
+from lightning_sgd._run.log import is_log_due, log_metrics, logger_names
 from lightning_sgd._run.observer import observe
 from lightning_sgd._run.preflight import preflight
+from lightning_sgd._run.reporter import FindingStore, Reporter, report_findings
 from lightning_sgd._tensors.devices import to_host
 from lightning_sgd.callbacks._training._renamed_keys import RenamedKeys
 from lightning_sgd.callbacks.weight_rescaling.find_layers import find_layers
@@ -54,7 +58,7 @@ LARGE_EPS = 1e-2
 
 
 @check_arguments
-class WeightRescaling(TrainerCallback):
+class WeightRescaling(Reporter, TrainerCallback):
     r"""Periodically reset the norms of scale-invariant weights, as a replacement for weight decay.
 
     A layer followed by a normalisation is invariant to the scale of its weight w. SGD steps then only increase the norm
@@ -171,6 +175,7 @@ class WeightRescaling(TrainerCallback):
         self._restored: dict[str, Any] | None = None
         self._renamed_keys = RenamedKeys()
         self._reset()
+        self._finding_store = FindingStore()
 
     def _reset(self) -> None:
         self._layers: list[NormalizedLayer] = []
@@ -203,6 +208,7 @@ class WeightRescaling(TrainerCallback):
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Reject unsupported configurations."""
+        self._clear_findings(trainer)
         refuse_training(trainer, pl_module, self.settings)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -225,7 +231,7 @@ class WeightRescaling(TrainerCallback):
         if not self._has_begun:
             self._has_begun = True
             self._begin(trainer, pl_module, batch, batch_idx)
-            announce(trainer, type(self).__name__, "start", self._describe_start(trainer))
+            self._announce_start(trainer, self._describe_start(trainer))
         # Lightning leaves out the end of an epoch that was interrupted after its last batch.
         self._end_epochs(trainer.current_epoch)
         if not all(layer.is_frozen for layer in self._unchecked):
@@ -252,15 +258,20 @@ class WeightRescaling(TrainerCallback):
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Detach from the optimizers, and announce how often norms were set."""
         times = "once" if self._num_times == 1 else f"{self._num_times} times"
-        said = "no layer was rescaled. Use weight decay unless a trainable layer feeds directly into a normalisation."
+        advice = None
         if self._first_norm is not None and (found := self._norms_and_rates()):
             last, _ = _geometric_means(found)
             said = f"the norm of the weights went from {self._first_norm:.3g} to {last:.3g}"
             said += "." if self.settings.target is None else f" and was rescaled {times}."
         elif self._num_times:
             said = f"the weights were rescaled {times} before they were frozen."
+        else:
+            said = "no layer was rescaled."
+            advice = (
+                "Use weight decay unless a trainable layer feeds directly into a normalisation."
+            )
         self._release()
-        announce(trainer, type(self).__name__, "end", said)
+        report_findings(trainer, self, [result(said, action=advice)])
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
@@ -420,7 +431,7 @@ class WeightRescaling(TrainerCallback):
         values = {f"{KEY}/effective_lr": rate, f"{KEY}/norm": norm}
         if self.log_layers:
             values |= {f"{KEY}/effective_lr/{name}": float(own) for name, (_, own) in found.items()}
-        log_metrics(trainer, values, num_uncounted=1)
+        log_metrics(trainer, self._under_own_keys(trainer, values), num_uncounted=1)
 
     def _norms_and_rates(self) -> dict[str, tuple[Tensor, Tensor]]:
         found = {name: pair for own in self._optimizers for name, pair in own.rates().items()}

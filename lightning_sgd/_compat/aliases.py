@@ -13,6 +13,7 @@ MODULES = {
     "_capture.plain_blocks": "_capture.loss_listener",
     "_capture.row_follower": "_capture.transfer",
     "callbacks._monitoring._kept_batches": "callbacks._monitoring.gradient_collector",
+    "callbacks._monitoring.worker_results": "_run.worker_results",
     "callbacks.communication_monitor.stopwatch": "strategies._comm.stopwatch",
     "callbacks.hard_sample_monitor.origins": "callbacks._monitoring.origins",
     "callbacks.input_span_monitor": "callbacks.input_span_monitor.input_span_monitor",
@@ -221,8 +222,3 @@ def under_old_keys(metrics: Mapping[str, T]) -> dict[str, T]:
 def without_duplicates(metrics: Mapping[str, T]) -> dict[str, T]:
     """Drop each old key whose new key is present too."""
     return {key: value for key, value in metrics.items() if METRIC_KEYS.get(key) not in metrics}
-
-
-def old_idle_reason(description: str) -> str:
-    """Return a monitor's ``describe_start`` if it is a whole sentence, by which older subclasses say they are idle."""
-    return description if description.endswith(".") else ""

@@ -18,6 +18,7 @@ from torch import nn
 
 from lightning_sgd._lightning.namespaces import matching
 from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._run.reporter import FindingStore, Reporter
 from lightning_sgd.callbacks._monitoring._guard import Guard
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector, KeptBatches
 from lightning_sgd.callbacks._monitoring.guarded_callback import GuardedCallback
@@ -115,6 +116,7 @@ def _samplers(old: Any) -> list[Sampler]:
 
 
 DEFAULTS: dict[type, dict[str, Default]] = {
+    Reporter: {"_finding_store": lambda _: FindingStore()},
     # Callbacks and their parts.
     AveragedWeights: {"has_diverged": False},
     BatchSizeDoubling: {"_is_counted": False},

@@ -1,86 +1,46 @@
-r"""Messages of plug-ins: the full text is stored, and the terminal shows the finding and one action.
+"""Lay out start messages and findings for the terminal, which leaves their details out.
 
-Build a message with ``+`` from strings, :func:`detail`, :func:`action` and :func:`path`. An f-string makes it a plain
-string, which is printed whole. Users never get a :class:`Message`: public functions have :func:`returns_str`.
+Build a start message with ``+`` from strings and :func:`detail`. An f-string or ``str`` gives its full text as a plain
+string, which is what public methods return.
 
 Example:
-    >>> message = "loss 0.3" + detail(" at step 9") + "." + action(" Stop.") + action(" Or wait.")
-    >>> print(message, *terminal_lines("Monitor", message), sep="\n")
-    loss 0.3 at step 9. Stop. Or wait.
-    Monitor: loss 0.3. Stop.
+    >>> message = "measures the loss" + detail(" every 9 steps") + "."
+    >>> str(message), start_line("Monitor", message)
+    ('measures the loss every 9 steps.', 'Monitor: measures the loss.')
 """
 
 from __future__ import annotations
 
 import logging
-from collections import deque
-from collections.abc import Callable
-from functools import wraps
-from itertools import takewhile
-from typing import NamedTuple, ParamSpec
+from collections.abc import Sequence
+
+from lightning_sgd._run.finding import CUSTOM, Finding, capitalized, in_message, sentences
 
 LOGGER = logging.getLogger("lightning_sgd")
 """At level ``DEBUG``, messages are printed in full."""
 WIDTH = 118
 """Characters of a line without paths; ``lightning-sgd fit`` indents it by two more."""
-_PATH_SPACE = "\0"
-_Arguments = ParamSpec("_Arguments")
-
-
-class _Part(NamedTuple):
-    printed: str
-    is_action: bool = False
-    is_verbatim: bool = False
+_INDENT = " "
+"""The first word of every line but the first."""
 
 
 class Message(str):
-    """A string that knows which of its parts are printed."""
+    """The full text of a start message, and its shorter form for the terminal."""
 
-    _parts: tuple[_Part, ...] = ()
+    printed = ""
 
     def __add__(self, other: str) -> Message:
-        return _message(f"{self}{other}", *self._parts, *_parts_of(other))
+        return detail(f"{self}{other}", self.printed + _printed(other))
 
     def __radd__(self, other: str) -> Message:
-        return _message(f"{other}{self}", *_parts_of(other), *self._parts)
-
-
-_RETURNED: deque[Message] = deque(maxlen=32)
-"""The latest results of public functions, whose parts are restored wherever their text comes back."""
-
-
-def returns_str(function: Callable[_Arguments, str]) -> Callable[_Arguments, str]:
-    """Make a function return a plain string in place of a message, since serializers reject subclasses of ``str``."""
-
-    @wraps(function)
-    def call(*args: _Arguments.args, **kwargs: _Arguments.kwargs) -> str:
-        if not isinstance(result := function(*args, **kwargs), Message):
-            return result
-        if result:
-            _RETURNED.appendleft(result)
-        return str(result)
-
-    return call
+        return detail(f"{other}{self}", _printed(other) + self.printed)
 
 
 def detail(text: str, printed: str = "") -> Message:
     """Mark text that is only stored; ``printed`` takes its place in the terminal."""
-    return _message(text, _Part(printed))
-
-
-def action(text: str, printed: str | None = None) -> Message:
-    """Mark advice. Only the first advice of a message is printed."""
-    return _message(text, _Part(text if printed is None else printed, is_action=bool(text)))
-
-
-def path(label: str, file: str) -> Message:
-    """Return `` label: file``, which is never broken across lines."""
-    return detail(f" {label}: {file}", f" {label}:" + f" {file}".replace(" ", _PATH_SPACE))
-
-
-def verbatim(text: str) -> Message:
-    """Mark a line to paste. It is never broken, and nothing is printed after it."""
-    return _message(f" `{text}`.", _Part(text, is_verbatim=True))
+    message = Message(text)
+    message.printed = printed
+    return message
 
 
 def is_verbose() -> bool:
@@ -88,48 +48,63 @@ def is_verbose() -> bool:
     return LOGGER.isEnabledFor(logging.DEBUG)
 
 
-def terminal_lines(name: str, message: str, is_start: bool = False) -> list[str]:
-    """Lay out the printed parts. A start message is cut to one line, above its advice; a finding never loses a word."""
-    pasted = [f"  {part.printed}" for part in _parts_of(message) if part.is_verbatim]
-    parts = list(takewhile(lambda part: not part.is_verbatim, _parts_of(message)))
-    first = next((part for part in parts if part.is_action), None)
-    advice = []
-    if is_start and first is not None:
-        advice = _wrap([" ", *first.printed.split()])
-        first = None
-    words = "".join(x.printed for x in parts if not x.is_action or x is first).split()
-    lines = _wrap([f"{name}:", *words]) if words else []
-    if is_start and len(lines) > 1:
-        lines = [f"{_wrap([f'{name}:', *words], WIDTH - 3)[0].rstrip(',;:.')}..."]
-    elif len(lines) > 1:
-        ends = (place for place, word in enumerate(words, start=1) if word.endswith("."))
-        splits = (_wrap([f"{name}:", *words[:end]]) + _wrap([" ", *words[end:]]) for end in ends)
-        lines = next((split for split in splits if len(split) == 2), lines)
-    return [line.replace(_PATH_SPACE, " ") for line in lines + advice] + pasted
+def start_line(name: str, message: str, *, is_custom: bool = False) -> str:
+    """Return the printed part of a start message, cut to one line unless a subclass has written it."""
+    printed = _printed(message)
+    if not printed:
+        return ""
+    line = f"{name}: {printed}"
+    if is_custom or len(line) <= WIDTH:
+        return line
+    return _wrap(line.split(), WIDTH - 3)[0].rstrip(",;:.") + "..."
 
 
-def _wrap(words: list[str], width: int = WIDTH) -> list[str]:
-    lines, used = [words[0]], len(words[0])
-    for word in words[1:]:
-        size = 1 + len(word.partition(_PATH_SPACE)[0])
-        if used + size > width:
-            lines.append(" ")
-            used = 1
-        lines[-1] += f" {word}"
-        used += size
+def advice_lines(advice: Finding) -> list[str]:
+    """Lay out a finding below a start message."""
+    text = sentences(capitalized(advice.summary), advice.action or "")
+    return _wrap([_INDENT, *text.split()])
+
+
+def closing_lines(name: str, findings: Sequence[Finding], files: str = "") -> list[str]:
+    """Lay out the summary and action of each finding, and then ``files``, which says where results were saved."""
+    shown = in_message(findings)
+    if shown[0].code == CUSTOM:
+        text = sentences(shown[0].summary, shown[0].action or "", files)
+        return [f"{name}: {text}"] if text else []
+    lines: list[str] = []
+    for finding in shown:
+        advice, _, setting = (finding.action or "").partition("\n")
+        mark = "warning:" if finding.severity == "warning" else ""
+        text = sentences(mark, finding.summary, advice)
+        words = [_INDENT, *capitalized(text).split()] if lines else [f"{name}:", *text.split()]
+        if files and finding is shown[-1] and not setting:
+            words.append(files.strip())
+        lines += _wrap_between_sentences(words)
+        if setting:
+            lines.append(f"{_INDENT} {setting}")
     return lines
 
 
-def _message(text: str, *parts: _Part) -> Message:
-    message = Message(text)
-    message._parts = parts
-    return message
+def _wrap_between_sentences(words: list[str]) -> list[str]:
+    """Wrap words, at the end of a sentence if that gives two lines."""
+    lines = _wrap(words)
+    if len(lines) == 1:
+        return lines
+    ends = (place for place, word in enumerate(words, start=1) if word.endswith("."))
+    splits = (_wrap(words[:end]) + _wrap([_INDENT, *words[end:]]) for end in ends)
+    return next((split for split in splits if len(split) == 2), lines)
 
 
-def _parts_of(text: str) -> tuple[_Part, ...]:
-    if isinstance(text, Message):
-        return text._parts
-    if (known := next((each for each in tuple(_RETURNED) if each in text), None)) is None:
-        return (_Part(text),)
-    before, _, after = text.partition(known)
-    return *_parts_of(before), *known._parts, *_parts_of(after)
+def _wrap(words: list[str], width: int = WIDTH) -> list[str]:
+    """Fill lines with words. A word such as ``Figure: /a path`` is never broken, and only its label counts."""
+    lines = [words[0]]
+    for word in words[1:]:
+        label, colon, _ = word.partition(": ")
+        if len(f"{lines[-1]} {label}{colon}".rstrip()) > width:
+            lines.append(_INDENT)
+        lines[-1] += f" {word}"
+    return lines
+
+
+def _printed(text: str) -> str:
+    return text.printed if isinstance(text, Message) else text

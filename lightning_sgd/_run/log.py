@@ -7,6 +7,7 @@ import math
 import platform
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import asdict
 from datetime import datetime, timezone
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version
@@ -24,7 +25,9 @@ from torch.nn.parameter import is_lazy
 from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd._lightning.loops import is_accumulating, num_stepped_batches
 from lightning_sgd._lightning.namespaces import is_instance
-from lightning_sgd._run._message import is_verbose, terminal_lines
+from lightning_sgd._run._message import advice_lines, closing_lines, is_verbose, start_line
+from lightning_sgd._run.finding import Finding, by_severity, capitalized, full_text, sentences
+from lightning_sgd._run.instances import Instance
 from lightning_sgd._system.commands import FINDINGS
 from lightning_sgd._system.files import atomic_path
 from lightning_sgd._tensors._rendezvous import collective
@@ -37,16 +40,61 @@ _RECORDS: WeakKeyDictionary[Trainer, dict[str, Any]] = WeakKeyDictionary()
 _WARNED: WeakKeyDictionary[Trainer, set[str]] = WeakKeyDictionary()
 
 
-def announce(trainer: Trainer, plugin: str, moment: Literal["start", "end"], sentence: str) -> None:
-    """Print the essentials of a message on rank 0, and store all of it for ``lightning-sgd report``.
+def announce_start(
+    trainer: Trainer,
+    instance: Instance,
+    message: str,
+    *,
+    advice: Sequence[Finding] = (),
+    is_custom: bool = False,
+) -> None:
+    """Print the essentials of a start message on rank 0, and store all of it for ``lightning-sgd report``."""
+    lines = [start_line(instance.name, message, is_custom=is_custom)]
+    for finding in advice:
+        lines += advice_lines(finding)
+    text = sentences(str(message), capitalized(full_text(advice)))
+    _record_findings(trainer, instance, advice, note="")
+    _announce(trainer, instance.name, "start", text, lines)
 
-    It is stored only if the trainer has a CSV or TensorBoard logger.
+
+def announce_end(
+    trainer: Trainer,
+    instance: Instance,
+    findings: Sequence[Finding],
+    *,
+    advice: Sequence[Finding] = (),
+    overhead: str = "",
+    files: str = "",
+) -> None:
+    """Print the essentials of findings on rank 0, and store all of them for ``lightning-sgd report``.
+
+    Args:
+        advice: Findings of the start message that still hold. They are not printed again.
+        overhead: A sentence on the time that measuring took, which is only stored.
+        files: Where figures and tables were saved.
     """
-    lines = terminal_lines(plugin, sentence, is_start=moment == "start")
-    if text := f"{plugin}: {sentence}" if is_verbose() else "\n".join(lines):
-        rank_zero_info(text, extra={"moment": moment})
+    note = sentences(overhead, files)
+    text = sentences(full_text(findings), note)
+    _record_findings(trainer, instance, [*findings, *advice], note)
+    _announce(trainer, instance.name, "end", text, closing_lines(instance.name, findings, files))
+
+
+def _record_findings(
+    trainer: Trainer, instance: Instance, findings: Sequence[Finding], note: str
+) -> None:
     record = _record(trainer)
-    record["plugins"].setdefault(plugin, {})[moment] = str(sentence)
+    record["findings"][instance.name] = [asdict(each) for each in by_severity(findings)]
+    record["sections"][instance.name] = {"suffix": instance.suffix, "note": note}
+
+
+def _announce(
+    trainer: Trainer, name: str, moment: Literal["start", "end"], text: str, lines: list[str]
+) -> None:
+    """Print the lines of a message, and store its text if the trainer has a CSV or TensorBoard logger."""
+    if printed := f"{name}: {text}" if is_verbose() else "\n".join(lines):
+        rank_zero_info(printed, extra={"moment": moment})
+    record = _record(trainer)
+    record["plugins"].setdefault(name, {})[moment] = text
     record["run"] |= {f"{moment}ed": datetime.now(timezone.utc).isoformat(timespec="seconds")}
     _write(trainer, record)
 
@@ -165,6 +213,8 @@ def _record(trainer: Trainer) -> dict[str, Any]:
                 "frozen_parameters": _num_parameters(trainer.lightning_module, trainable=False),
             },
             "plugins": {},
+            "findings": {},
+            "sections": {},
             "figures": {},
         }
     return _RECORDS[trainer]
@@ -197,6 +247,6 @@ def _write(trainer: Trainer, record: dict[str, Any]) -> None:
     folder = loggers[0].log_dir
     if is_remote(folder):  # the report reads local files
         return
-    text = json.dumps(record, indent=1, ensure_ascii=False) + "\n"
     with reporting(trainer, f"{FINDINGS} cannot be written to {folder}"):
+        text = json.dumps(record, indent=1, ensure_ascii=False) + "\n"
         save_file(folder, FINDINGS, text.encode())

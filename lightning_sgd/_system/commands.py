@@ -9,7 +9,7 @@ from pathlib import PurePath
 PROG = "lightning-sgd"
 FINDINGS = "findings.json"
 """File in which a run stores its plug-in messages for ``report``."""
-HARD_SAMPLES = "hard_samples.json"
+HARD_SAMPLES = "hard_samples{suffix}.json"
 """The samples that HardSampleMonitor lists for the HTML report, beside the metrics of a run."""
 TRAINING_COMMANDS = {
     "fit": "train a model",

@@ -8,6 +8,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
+from lightning_sgd._run.finding import (
+    SEVERITIES,
+    Finding,
+    result,
+)
 from lightning_sgd._system.commands import FINDINGS
 from lightning_sgd._system.terminal import printable
 from lightning_sgd.report.files import ReportError, read_text, write_file
@@ -33,6 +38,21 @@ class Event:
 
 
 @dataclass(frozen=True, slots=True)
+class Entry:
+    """A finding in a report.
+
+    Attributes:
+        note: On the overhead and files of the plug-in, with its first finding.
+        has_severity: False for a closing message that was stored only as text.
+    """
+
+    plugin: str
+    finding: Finding
+    note: str = ""
+    has_severity: bool = True
+
+
+@dataclass(frozen=True, slots=True)
 class Findings:
     """The plug-in messages and environment of a run.
 
@@ -41,6 +61,8 @@ class Findings:
         plugins: Start and end message by name of the class.
         figures: File by key.
         events: Joins and losses of replicas, oldest first.
+        findings: By name, as in ``plugins``. Runs of 0.6.0 and earlier have none.
+        sections: By name, the ``suffix`` of the instance, and the ``note`` on its overhead and files.
     """
 
     versions: Mapping[str, str] = field(default_factory=dict)
@@ -48,6 +70,20 @@ class Findings:
     plugins: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     figures: Mapping[str, str] = field(default_factory=dict)
     events: Sequence[Event] = ()
+    findings: Mapping[str, Sequence[Finding]] = field(default_factory=dict)
+    sections: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+
+    def in_order(self) -> list[Entry]:
+        """Return the findings of all plug-ins, most severe first."""
+        entries = []
+        for name, messages in self.plugins.items():
+            note = self.sections.get(name, {}).get("note", "")
+            for finding in self.findings.get(name, ()):
+                entries.append(Entry(name, finding, note))
+                note = ""
+            if not self.findings.get(name) and messages.get("end"):
+                entries.append(Entry(name, result(messages["end"]), has_severity=False))
+        return sorted(entries, key=lambda entry: SEVERITIES.index(entry.finding.severity))
 
 
 def read_findings(folder: Path) -> Findings:
@@ -65,6 +101,8 @@ def read_findings(folder: Path) -> Findings:
         plugins={printable(k): _texts(v) for k, v in _items(_get(found, "plugins"))},
         figures=_texts(_get(found, "figures")),
         events=_events(_get(found, "events")),
+        findings={printable(k): _findings(v) for k, v in _items(_get(found, "findings"))},
+        sections={printable(k): _texts(v) for k, v in _items(_get(found, "sections"))},
     )
 
 
@@ -85,6 +123,39 @@ def add_finding(folder: Path, name: str, sentence: str, figures: Mapping[str, st
     text = json.dumps(content, indent=1, ensure_ascii=False) + "\n"
     write_file(folder / FINDINGS, text.encode())
     return findings
+
+
+def _findings(entries: Any) -> tuple[Finding, ...]:
+    """Read the findings of a plug-in. If one is malformed there are none, so that its whole message is shown."""
+    try:
+        return tuple(map(_finding, entries))
+    except (KeyError, TypeError, ValueError):
+        return ()
+
+
+def _finding(entry: Any) -> Finding:
+    texts = _texts(entry)
+    action = None
+    if "action" in texts:  # its second line is a setting
+        action = "\n".join(map(printable, str(entry["action"]).split("\n", 1)))
+    values = {
+        printable(name): list(map(_scalar, value)) if isinstance(value, list) else _scalar(value)
+        for name, value in _items(_get(entry, "values"))
+    }
+    return Finding(
+        severity=entry["severity"],
+        code=texts["code"],
+        summary=texts["summary"],
+        action=action,
+        details=texts.get("details", ""),
+        values=values,
+    )
+
+
+def _scalar(value: Any) -> str | float | None:
+    if isinstance(value, str):
+        return printable(value)
+    return value if isinstance(value, (int, float)) else None
 
 
 def _events(entries: Any) -> tuple[Event, ...]:

@@ -5,20 +5,26 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
+from lightning_sgd._run.finding import (
+    capitalized,
+    inline_action,
+    sentences,
+)
 from lightning_sgd.report.charts import MAX_POINTS, draw, embedded
 from lightning_sgd.report.events import event_table
-from lightning_sgd.report.findings import Findings
+from lightning_sgd.report.findings import Entry, Findings
 from lightning_sgd.report.samples import sample_table
-from lightning_sgd.report.sections import Section, constant, others, panels, sections
+from lightning_sgd.report.sections import Section, constant, in_words, others, panels, sections
 from lightning_sgd.report.series import Series
 from lightning_sgd.report.summary import is_accuracy, is_loss, is_test, summarise
 
 TEMPLATE = "page.html.jinja"
-PATH = re.compile(r"(?<=: )[^:]*/(?P<name>[\w-]+\.(?P<kind>png|svg|md|csv))\b")
+PATH = re.compile(r"(?<=: )(?:[^:]*/)?(?P<name>[\w-]+\.(?P<kind>png|svg|md|csv))\b")
 """Path of a file that a plug-in has written."""
 MAX_CHARTS = 16
 """Maximum number of charts per section. The section's table lists all metrics."""
@@ -99,11 +105,28 @@ class Part:
     title: str
     purpose: str
     start: str
-    end: list[Piece]
+    has_ended: bool
     gallery: Gallery
     constants: list[tuple[str, str]]
     rows: list[Row]
     samples: Sequence[Sequence[str]] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Card:
+    """A finding at the top of the page.
+
+    Attributes:
+        severity: Empty for a message that was stored only as text.
+    """
+
+    anchor: str
+    title: str
+    severity: str
+    code: str
+    summary: list[Piece]
+    action: list[Piece]
+    details: list[Piece]
 
 
 def page(run: Run) -> str:
@@ -115,6 +138,8 @@ def page(run: Run) -> str:
     curves = {key: rest[key] for key in rest if _is_course(key)}
     tests = {key: series for key, series in rest.items() if is_test(key)}
     more = {key: rest[key] for key in rest if key not in curves and key not in tests}
+    parts = [_part(section, run.folder) for section in found]
+    with_figure = {part.anchor for part in parts if any(x.wide for x in part.gallery.pictures)}
     environment = jinja2.Environment(
         loader=jinja2.FileSystemLoader(Path(__file__).parent),
         autoescape=True,
@@ -125,7 +150,8 @@ def page(run: Run) -> str:
     return environment.get_template(TEMPLATE).render(
         run=run,
         name=run.name or run.folder.resolve().name,
-        parts=[_part(section, run.folder) for section in found],
+        parts=parts,
+        cards=[_card(x, run.folder, x.plugin in with_figure) for x in run.findings.in_order()],
         results=[(key, _number(float(series.values[-1]))) for key, series in tests.items()],
         events=event_table(run.findings.events, MAX_EVENTS),
         course=_charts(curves),
@@ -145,7 +171,8 @@ def _part(section: Section, folder: Path) -> Part:
     pictures = [Picture(key, address, wide=True) for key, address in figures.items() if address]
     missing = [key for key, address in figures.items() if address is None]
     charts = _charts(section.metrics)
-    samples, problem = sample_table(folder) if section.plugin == "HardSampleMonitor" else ([], "")
+    has_samples = section.class_name == "HardSampleMonitor"
+    samples, problem = sample_table(folder, section.suffix) if has_samples else ([], "")
     left_out = f"{charts.left_out} {problem}".strip()
     if missing:
         left_out += f" Figures missing from the run folder: {', '.join(missing)}."
@@ -154,7 +181,7 @@ def _part(section: Section, folder: Path) -> Part:
         title=section.title,
         purpose=section.purpose,
         start=section.start,
-        end=_linked(section.end, section.plugin, folder, figures),
+        has_ended=bool(section.end),
         gallery=Gallery([*pictures, *charts.pictures], left_out.strip()),
         constants=_constants(section.metrics),
         rows=_rows(section.metrics),
@@ -162,9 +189,21 @@ def _part(section: Section, folder: Path) -> Part:
     )
 
 
-def _linked(
-    sentence: str, anchor: str, folder: Path, figures: Mapping[str, str | None]
-) -> list[Piece]:
+def _card(entry: Entry, folder: Path, has_figure: bool) -> Card:
+    finding = entry.finding
+    linked = partial(_linked, anchor=entry.plugin, folder=folder, has_figure=has_figure)
+    return Card(
+        anchor=entry.plugin,
+        title=in_words(entry.plugin),
+        severity=finding.severity if entry.has_severity else "",
+        code=finding.code,
+        summary=linked(capitalized(finding.summary)),
+        action=linked(inline_action(finding)),
+        details=linked(sentences(finding.details, entry.note)),
+    )
+
+
+def _linked(sentence: str, anchor: str, folder: Path, has_figure: bool) -> list[Piece]:
     """Replace paths by links: to the section where the figure is shown, or to the file beside the page."""
     pieces: list[Piece] = []
     end = 0
@@ -173,7 +212,7 @@ def _linked(
         if not (folder / name).is_file():
             continue
         # A figure is saved as PNG and as SVG, of which the page holds one.
-        is_shown = path["kind"] in {"png", "svg"} and any(figures.values())
+        is_shown = path["kind"] in {"png", "svg"} and has_figure
         pieces += _with_code(sentence[end : path.start()])
         pieces.append(Piece(name, f"#{anchor}" if is_shown else quote(name)))
         end = path.end()

@@ -6,6 +6,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from lightning_sgd._run.finding import (
+    full_text,
+    sentences,
+)
 from lightning_sgd._system.commands import FINDINGS
 from lightning_sgd._system.terminal import console as terminal
 from lightning_sgd._system.terminal import printable, spell
@@ -67,8 +71,7 @@ def report(run: str | Path, console: Console | None = None) -> None:
     ):
         if part is not None:
             console.print(part)
-    said = ((name, each.get("end") or each.get("start")) for name, each in findings.plugins.items())
-    for line in (*(f"{name}: {text}" for name, text in said if text), *lines):
+    for line in (*_messages(findings), *lines):
         text = spell(printable(line), console.encoding)
         console.print(text, markup=False, highlight=False, soft_wrap=True)
 
@@ -109,6 +112,20 @@ def _findings(log: RunLog) -> tuple[Findings, list[str]]:
         return Findings(), [f"skipped: {error}"]
     is_damaged = findings == Findings() and (log.folder / FINDINGS).is_file()
     return findings, [f"skipped: {FINDINGS} is empty or malformed"] if is_damaged else []
+
+
+def _messages(findings: Findings) -> list[str]:
+    """Return a line for each finding, warnings first, and the start message of each plug-in without one."""
+    lines = []
+    entries = findings.in_order()
+    for entry in entries:
+        mark = "warning:" if entry.finding.severity == "warning" else ""
+        lines.append(sentences(f"{entry.plugin}:", mark, full_text([entry.finding]), entry.note))
+    listed = {entry.plugin for entry in entries}
+    for name, messages in findings.plugins.items():
+        if name not in listed and messages.get("start"):
+            lines.append(f"{name}: {messages['start']}")
+    return lines
 
 
 def _notes(log: RunLog, runs: list[Path], choice: str) -> list[str]:

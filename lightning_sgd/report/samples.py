@@ -16,13 +16,14 @@ HEADINGS = "index", "mean loss", "label", "prediction", "text"
 MAX_ROWS = 1000
 
 
-def sample_table(folder: Path) -> tuple[list[list[str]], str]:
+def sample_table(folder: Path, suffix: str = "") -> tuple[list[list[str]], str]:
     """Return the headings and rows without empty columns, and a sentence if the file is damaged."""
+    name = HARD_SAMPLES.format(suffix=suffix)
     try:
-        rows = json.loads(read_text(folder / HARD_SAMPLES, folder=folder))[:MAX_ROWS]
+        rows = json.loads(read_text(folder / name, folder=folder))[:MAX_ROWS]
         columns = [list(map(printable, each)) for each in zip(HEADINGS, *rows, strict=True)]
     except FileNotFoundError:
         return [], ""
     except (ValueError, TypeError, KeyError, RecursionError):
-        return [], f"{HARD_SAMPLES} cannot be read."
+        return [], f"{name} cannot be read."
     return [list(row) for row in zip(*(each for each in columns if any(each[1:])), strict=True)], ""

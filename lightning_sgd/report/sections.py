@@ -10,6 +10,10 @@ from fnmatch import fnmatchcase
 
 import numpy as np
 
+from lightning_sgd._run.finding import (
+    capitalized,
+)
+from lightning_sgd._run.instances import numbered_key
 from lightning_sgd.catalogue import CATALOGUE, Plugin
 from lightning_sgd.report.classes import facts_of
 from lightning_sgd.report.findings import Findings
@@ -37,7 +41,8 @@ class Section:
     """One plug-in.
 
     Attributes:
-        plugin: Name of its class.
+        plugin: Name of its class, numbered if an earlier instance has that name.
+        suffix: Of its files and metrics.
     """
 
     plugin: str
@@ -45,6 +50,12 @@ class Section:
     end: str = ""
     metrics: Mapping[str, Series] = field(default_factory=dict)
     figures: Mapping[str, str] = field(default_factory=dict)
+    suffix: str = ""
+
+    @property
+    def class_name(self) -> str:
+        """The name without the number of the instance."""
+        return self.plugin.removesuffix(self.suffix)
 
     @property
     def title(self) -> str:
@@ -54,7 +65,7 @@ class Section:
     @property
     def purpose(self) -> str:
         """The first sentence of its docstring. Empty for third-party classes."""
-        return facts_of(f"lightning_sgd.{self.plugin}").purpose
+        return facts_of(f"lightning_sgd.{self.class_name}").purpose
 
 
 def in_words(name: str) -> str:
@@ -66,7 +77,7 @@ def in_words(name: str) -> str:
     """
     words = re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z0-9]+", name)
     lower = [word if word.isupper() and len(word) > 1 else word.lower() for word in words]
-    return _capitalised(" ".join(lower))
+    return capitalized(" ".join(lower))
 
 
 def sections(metrics: Mapping[str, Series], findings: Findings) -> list[Section]:
@@ -76,14 +87,22 @@ def sections(metrics: Mapping[str, Series], findings: Findings) -> list[Section]
     names = list(said) or [name for name, plugin in known.items() if plugin.kind == "callback"]
     found = []
     for name in names:
+        suffix = findings.sections.get(name, {}).get("suffix", "")
+        if not re.fullmatch(r"_[0-9]{1,9}", suffix):  # it becomes part of a file name
+            suffix = ""
         # What this package does not know owns the metrics and figures that begin with its name.
-        patterns = facts_of(known[name].class_path).metric_keys if name in known else (f"{name}/*",)
+        patterns = [f"{name}/*"]
+        if plugin := known.get(name.removesuffix(suffix)):
+            patterns = [
+                numbered_key(key, suffix) for key in facts_of(plugin.class_path).metric_keys
+            ]
         section = Section(
             name,
-            _capitalised(said.get(name, {}).get("start", "")),
-            _capitalised(said.get(name, {}).get("end", "")),
+            capitalized(said.get(name, {}).get("start", "")),
+            capitalized(said.get(name, {}).get("end", "")),
             {key: series for key, series in metrics.items() if _belongs(key, patterns)},
             {key: file for key, file in figures.items() if _family(key) in _families(patterns)},
+            suffix,
         )
         if section.start or section.end or section.metrics:
             found.append(section)
@@ -137,10 +156,6 @@ def others(metrics: Mapping[str, Series], taken: Iterable[Section]) -> dict[str,
     """List the metrics that are in no section."""
     gone = {key for section in taken for key in section.metrics}
     return {key: series for key, series in metrics.items() if key not in gone}
-
-
-def _capitalised(sentence: str) -> str:
-    return sentence[:1].upper() + sentence[1:]
 
 
 def _plugins() -> dict[str, Plugin]:

@@ -8,7 +8,9 @@ from inspect import unwrap
 
 from torch.optim import Optimizer
 
-from lightning_sgd._run._message import action
+from lightning_sgd._run.finding import (
+    Finding,
+)
 from lightning_sgd.strategies._averaging.compensation import Kind, ProbeError, innermost, probe
 
 RAISE_IT = "raise it, by up to the square root of the number of replicas"
@@ -47,16 +49,35 @@ def classify(optimizer: Optimizer) -> Steps:
     return Steps.PROPORTIONAL if set(kinds) == {Kind.PROPORTIONAL} else Steps.NORMALIZED
 
 
-def advise_of_short_steps(optimizers: Sequence[Optimizer], remedy: str) -> str:
+def advise_of_short_steps(optimizers: Sequence[Optimizer], remedy: str) -> list[Finding]:
     """Return the advice for the start message; empty if all steps are proportional to their gradients."""
     names = {classify(each): type(each).__name__ for each in optimizers if each.param_groups}
     effect = "a learning rate tuned for DDP acts as a smaller one"
     if name := names.get(Steps.NORMALIZED):
-        finding = f"Averaging shortens the steps of {name}, so {effect}."
+        summary = f"averaging shortens the steps of {name}, so {effect}."
     elif name := names.get(Steps.FOREIGN) or names.get(Steps.UNSCALABLE):
-        finding = f"If {name} normalizes its steps as Adam does, {effect}."
+        summary = f"if {name} normalizes its steps as Adam does, {effect}."
         if Steps.FOREIGN not in names:
             remedy = RAISE_IT
     else:
-        return ""
-    return action(f" {finding} To compensate, {remedy}.")
+        return []
+    return [_shortened_steps(summary, f"To compensate, {remedy}.", factor=None)]
+
+
+def advise_of_factor(factor: float) -> Finding:
+    """Return the advice for the closing message, given by how much the steps were shortened."""
+    summary = f"averaging shortened the steps by about {factor:.1f}×."
+    return _shortened_steps(
+        summary, "With DDP's learning rate, try `lr_compensation=True`.", factor
+    )
+
+
+def _shortened_steps(summary: str, action: str, factor: float | None) -> Finding:
+    # No warning, since the learning rate may have been tuned for this strategy.
+    return Finding(
+        severity="info",
+        code="shortened_steps",
+        summary=summary,
+        action=action,
+        values={"factor": factor},
+    )

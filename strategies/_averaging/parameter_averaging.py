@@ -22,7 +22,9 @@ from lightning_sgd._inputs.validation import (
 )
 from lightning_sgd._lightning.loops import skips_backward
 from lightning_sgd._planning.round_costs import MAX_PRODUCT, MIN_REPLICAS, advised_periods
-from lightning_sgd._run._message import action
+from lightning_sgd._run.finding import (
+    Finding,
+)
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
@@ -43,6 +45,7 @@ from lightning_sgd.strategies._averaging.drift_correction import UserClipping
 from lightning_sgd.strategies._averaging.lr_advice import (
     RAISE_IT,
     Steps,
+    advise_of_factor,
     advise_of_short_steps,
     classify,
 )
@@ -487,13 +490,13 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         """Say how to keep DDP's learning rate, to continue "To compensate, …"."""
         return RAISE_IT
 
-    def _opening_advice(self) -> str:
+    def _opening_advice(self) -> list[Finding]:
         if self._compensates or self.num_replicas == 1 or not self.is_global_zero:
-            return ""
+            return []
         # The user's function that builds the outer optimizer may draw random numbers.
         with random_states_kept([self.root_device]):
             if self.make_outer is not None and may_lengthen_steps(self.make_outer):
-                return ""
+                return []
         return advise_of_short_steps(self.optimizers, self._remedy_for_short_steps())
 
     def _compensation_metrics(self) -> dict[str, float]:
@@ -502,17 +505,16 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         factors = [self._lr_factor(x) for x in self.replicas if self._scaled_steps[x].normalizes()]
         return {"comm/lr_factor": max(factors, default=1.0)}
 
-    def _advise_compensation(self) -> str:
+    def _advise_compensation(self) -> list[Finding]:
         """Give the factor for the closing message, if the compensation is off and would have mattered."""
         for each in () if self._compensates or not self.is_global_zero else self._rounds:
             factor = shortening(each.meter.read(), self.num_replicas)
             if factor and factor >= 1.2 and classify(each.replica.optimizer) is Steps.NORMALIZED:
-                found = f" Averaging shortened the steps by about {factor:.1f}×"
-                return action(f"{found}: with DDP's learning rate, try `lr_compensation=True`.")
-        return ""
+                return [advise_of_factor(factor)]
+        return []
 
-    def _conclusion(self) -> str:
-        return super()._conclusion() + self._advise_compensation()
+    def _make_findings(self) -> list[Finding]:
+        return super()._make_findings() + self._advise_compensation()
 
     # Checkpoints.
 

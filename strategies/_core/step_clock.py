@@ -29,6 +29,11 @@ class StepTimes(NamedTuple):
     compute: float
     num_bytes: float
 
+    @property
+    def values(self) -> dict[str, float]:
+        """The values of a finding."""
+        return {"step_seconds": self.seconds, "waiting_seconds": self.waiting}
+
     def __str__(self) -> str:
         fraction = min(1.0, self.waiting / self.seconds) if self.seconds else 0.0
         return f"{milliseconds(self.seconds)} per step, {fraction:.0%} of it waiting"

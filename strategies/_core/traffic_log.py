@@ -10,6 +10,9 @@ from torch.nn.parameter import is_lazy
 
 from lightning_sgd._lightning.loops import num_stepped_batches
 from lightning_sgd._run._message import detail
+from lightning_sgd._run.finding import (
+    Finding,
+)
 from lightning_sgd._run.log import log_metrics, logger_names, record_measurements
 from lightning_sgd.functional.distributed.traffic import (
     Traffic,
@@ -41,8 +44,8 @@ class TrafficLog:
         self.payload = Payload(self.trainer.lightning_module)
         return StepClock(self.trainer, self.counts, self.payload)
 
-    def introduction(self) -> str:
-        """Return the start message, and count from here."""
+    def introduction(self, how: str) -> str:
+        """Return the start message around the method's description, and count from here."""
         method, exchange = self.method, self.exchange
         self._resumed_at = [replica.num_steps for replica in method.replicas]
         self._gradient_bytes = 0
@@ -51,14 +54,12 @@ class TrafficLog:
         else:
             size = format_bytes(sum(replica.num_bytes for replica in method.replicas))
         if exchange is None:
-            alone = method.describe_alone()
             what = "1 rank, nothing to exchange" + detail(f", {size} of {method.exchanged}")
-            return what + (alone and ", " + alone)
+            return what + (how and ", " + how)
         ranks, count = f"{exchange.num_ranks} ranks", exchange.num_ranks // self.size
         if self.size > 1:
             ranks += f" in {count} replica{'s' * (count > 1)} of {self.size}{', sharded' * self.is_sharded}"
         logs = detail(f"; logs {method.logs} ({logger_names(self.trainer)})")
-        how = method.describe() if count > 1 else method.describe_alone()
         what = detail(f"{size} of {method.exchanged} each, ", f"{method.exchanged} " if how else "")
         return f"{ranks}, " + what + (how or "no other replica to exchange with") + logs
 
@@ -120,11 +121,14 @@ class TrafficLog:
         clock = self.method.step_clock
         return f" at {clock.times()}" if clock is not None and clock.traffic.num_steps else ""
 
-    def conclusion(self) -> str:
-        """Return the end message."""
+    def finding(self) -> Finding:
+        """Return the steps, their time, and the bytes sent beside DDP's."""
         steps = ", ".join(str(replica.num_steps) for replica in self.method.replicas)
         if self.exchange is None:
-            return f"{steps} steps, nothing to exchange."
+            summary = f"{steps} steps, nothing to exchange."
+            return Finding(
+                severity="info", code="traffic", summary=summary, values={"bytes_sent": 0}
+            )
         traffic = self.exchange.traffic
         resumed_at = cycle(self._resumed_at)  # the number of optimizers may have changed
         new = [r.num_steps - old for r, old in zip(self.method.replicas, resumed_at, strict=False)]
@@ -140,11 +144,16 @@ class TrafficLog:
         where = "" if self.size == 1 else " to other replicas"
         if not self.is_sharded:
             gradients /= self.size
-        sent = f"{steps}{self.pace()}; {_total(traffic.num_bytes)} sent"
-        sent += detail(f" by rank 0{where}")
-        sent += detail(f" in {traffic.num_messages} messages") + f" ({_total(gradients)} with "
-        sent += detail("a gradient all-reduce in every step, as in ") + "DDP)"
-        return sent + detail(f", waited {traffic.seconds:.2f} s for the other ranks") + "."
+        return Finding(
+            severity="info",
+            code="traffic",
+            summary=f"{steps}{self.pace()}; {_total(traffic.num_bytes)} sent ({_total(gradients)} with DDP).",
+            details=(
+                f"Rank 0 sent that{where} in {traffic.num_messages} messages, and waited {traffic.seconds:.2f} s for "
+                "the other ranks. DDP would all-reduce the gradients in every step."
+            ),
+            values={"bytes_sent": traffic.num_bytes, "ddp_bytes": gradients},
+        )
 
 
 def _total(num_bytes: float) -> str:

@@ -23,8 +23,11 @@ from lightning_sgd._lightning.model_parallel import materialize
 from lightning_sgd._lightning.modules import attached_trainer
 from lightning_sgd._lightning.plugins import keep_batchnorm
 from lightning_sgd._run.checks import check_data_loader, check_folders
-from lightning_sgd._run.log import announce
+from lightning_sgd._run.finding import (
+    Finding,
+)
 from lightning_sgd._run.preflight import preflight
+from lightning_sgd._run.reporter import FindingStore, Reporter, has_override, report_findings
 from lightning_sgd.functional.distributed.traffic import Traffic
 from lightning_sgd.strategies._checkpoints.contents import Layout
 from lightning_sgd.strategies._checkpoints.placement import sharded_for
@@ -65,7 +68,7 @@ StartMethod: TypeAlias = Literal["popen", "spawn", "fork", "forkserver"]
 InitialWeights: TypeAlias = Literal["broadcast", "verify"]
 
 
-class UnwrappedStrategy(TrainerDDPStrategy, Family):
+class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
     """Runs a :class:`Method` on the unwrapped module. The public strategies document the arguments."""
 
     sends_messages: ClassVar[bool] = False
@@ -109,6 +112,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
         self._layout, self._checkpoints = ReplicaLayout(timeout), RankCheckpoints(self)
         self._evaluation, self._grace_period = Evaluation(self, self._layout), GracePeriod()
         self._loaders = FailedLoaders()
+        self._finding_store = FindingStore()
 
     @cached_property
     def _phases(self) -> Step:
@@ -243,6 +247,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
         if trainer.state.fn != TrainerFn.FITTING:
             self._setup_evaluation(trainer)
             return
+        self._clear_findings(trainer)
         self._refuse_unsupported()
         self._connect()
         super().setup(trainer)
@@ -341,8 +346,12 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
         if self.traffic is not None:
             self.step_clock = self._traffic_log.start()
             step.join(Phase.END, self._traffic_log.after_step)
-        message = self._introduction() + "." + self._opening_advice()
-        announce(self._trainer, type(self).__name__, "start", message)
+        self._announce_start(
+            self._trainer,
+            self._introduction() + ".",
+            advice=self._opening_advice(),
+            is_custom=self._has_custom_start(),
+        )
 
     def _repeat_initial_weights(self, *_: object) -> bool:
         """Apply ``initial_weights`` to parameters that hooks or the first forward pass have initialized anew."""
@@ -474,7 +483,7 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
             self.shared_stop.finish()
             self.shared_stop = None
         self._traffic_log.record(self.num_replicas)
-        announce(self._trainer, type(self).__name__, "end", self._conclusion())
+        report_findings(self._trainer, self, self._make_findings())
 
     def teardown(self) -> None:
         """Free the buffers, restore Lightning's methods, and release the store of the process group."""
@@ -631,10 +640,20 @@ class UnwrappedStrategy(TrainerDDPStrategy, Family):
         return self._module.trainer
 
     def _introduction(self) -> str:
-        return self._traffic_log.introduction()
+        how = self.describe() if self.num_replicas > 1 else self.describe_alone()
+        if how and not self._has_custom_start():
+            how = self._describe()
+        return self._traffic_log.introduction(how)
 
-    def _opening_advice(self) -> str:
-        return ""
+    def _describe(self) -> str:
+        """Return :meth:`describe` with its details marked."""
+        return self.describe()
 
-    def _conclusion(self) -> str:
-        return self._traffic_log.conclusion()
+    def _has_custom_start(self) -> bool:
+        return has_override(self, "describe", "describe_alone")
+
+    def _opening_advice(self) -> list[Finding]:
+        return []
+
+    def _make_findings(self) -> list[Finding]:
+        return [self._traffic_log.finding()]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from lightning.pytorch import LightningModule
 from lightning.pytorch.utilities import rank_zero_warn
@@ -25,7 +25,10 @@ from lightning_sgd._lightning.signals import (
     mark_sigterm_received,
     sigterm_exception,
 )
-from lightning_sgd._run.log import announce
+from lightning_sgd._run.finding import (
+    Finding,
+)
+from lightning_sgd._run.reporter import Reporter, report_findings
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.failures import ExchangeError, is_failed_exchange
 from lightning_sgd.strategies._comm.groups import retire_groups
@@ -229,7 +232,9 @@ class SharedStop:
             text += " The gradients that were accumulated since are not saved."
         if notes[Note.FAILED_LOADER]:
             text += f" {self._describe_loaders(resumes=True)}"
-        announce(trainer, type(trainer.strategy).__name__, "end", text)
+        values = {"step": trainer.global_step}
+        finding = Finding(severity="info", code="stopped", summary=text, values=values)
+        report_findings(trainer, cast("Reporter", trainer.strategy), [finding])
 
     # Data loaders that fail after a signal.
 

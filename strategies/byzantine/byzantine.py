@@ -23,7 +23,10 @@ from lightning_sgd._inputs.validation import (
     warn_no_effect,
     warn_outside_intended_use,
 )
-from lightning_sgd._run._message import detail, returns_str
+from lightning_sgd._run._message import detail
+from lightning_sgd._run.finding import (
+    Finding,
+)
 from lightning_sgd._system.terminal import printable
 from lightning_sgd.aggregation import Aggregator, Attack, Mimic, get_aggregator
 from lightning_sgd.functional.distributed.flat_buffers import carry_over, spans
@@ -235,9 +238,11 @@ class ByzantineStrategy(GradientAggregationStrategy):
         """Whether gradients are combined in place of DDP's all-reduce."""
         return not self.is_alone
 
-    @returns_str
     def describe(self) -> str:
         """Describe the rule, and whose gradients it combines."""
+        return str(self._describe())
+
+    def _describe(self) -> str:
         units = {
             "rank": "",
             "micro_batch": ", one per micro-batch",
@@ -385,8 +390,8 @@ class ByzantineStrategy(GradientAggregationStrategy):
             return True
         return False
 
-    def _conclusion(self) -> str:
-        return super()._conclusion() + self.faults.conclusion()
+    def _make_findings(self) -> list[Finding]:
+        return super()._make_findings() + self.faults.findings()
 
     def teardown(self) -> None:
         """Free the buffers."""

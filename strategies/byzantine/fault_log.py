@@ -6,7 +6,9 @@ import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
-from lightning_sgd._run._message import action
+from lightning_sgd._run.finding import (
+    Finding,
+)
 from lightning_sgd.functional.robust.rejections import HUGE, concentrated, find_huge
 from lightning_sgd.strategies.byzantine.sharded_rule import StepReport
 
@@ -111,14 +113,19 @@ class FaultLog:
 
     def accusation(self, unit: int) -> str:
         """Return the sentences on a suspect."""
-        name, events, advice = list(self._names)[unit], self.evidence.events, ""
+        name = list(self._names)[unit]
+        return f"{self._sentence(name)} {self._advice(name)}"
+
+    def _advice(self, name: str) -> str:
+        events = self.evidence.events
+        advice = ""
         if name in self.evidence.incurable:
             advice = " A lower loss scale did not help, so that no longer skips a step."
         elif self._has_scaler and name in events.get("non-finite", ()):
             advice = " These may be overflows, which a run with `num_byzantine=0` would cure."
         elif not self.num_byzantine and name in events.get("huge", ()):
             advice = " Set `num_byzantine` to exclude also those that do not overflow."
-        return self._sentence(name) + action(f" Check its data and hardware.{advice}")
+        return f"Check its data and hardware.{advice}"
 
     def latest(self) -> list[str]:
         """Return a sentence on each worker that had a fault, starting with the latest."""
@@ -126,13 +133,25 @@ class FaultLog:
         events = [(seen[name][2], name) for seen in kinds for name in self._names if name in seen]
         return list(dict.fromkeys(self._sentence(name) for _, name in sorted(events, reverse=True)))
 
-    def conclusion(self) -> str:
-        """Return what the closing message says of faults."""
-        said, records = "", self.latest()
-        for unit in self.suspects():
-            said += self.accusation(unit)
-        if said or not records:
-            return said
+    def findings(self) -> list[Finding]:
+        """Return a warning for each suspect, or else that the faults were rare, if there were any."""
+        if suspects := self.suspects():
+            return [self._accuse(unit) for unit in suspects]
+        if not (records := self.latest()):
+            return []
         if len(records) == 1:
-            return f"{records[0]} That is too rare to tell a faulty worker from a bad batch."
-        return f" {len(records)} workers sent non-finite or huge gradients, and none stands out."
+            summary = f"faults were too rare to tell a faulty worker from a bad batch.{records[0]}"
+        else:
+            summary = f"no worker stands out among the {len(records)} that sent non-finite or huge gradients."
+        values = {"num_workers": len(records)}
+        return [Finding(severity="info", code="rare_faults", summary=summary, values=values)]
+
+    def _accuse(self, unit: int) -> Finding:
+        name = list(self._names)[unit]
+        return Finding(
+            severity="warning",
+            code="faulty_workers",
+            summary=f"a worker looks faulty.{self._sentence(name)}",
+            action=self._advice(name),
+            values={"workers": [unit]},
+        )

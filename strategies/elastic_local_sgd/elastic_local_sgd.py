@@ -29,6 +29,9 @@ from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._lightning.signals import EXIT_CODE, sigterm_exception
 from lightning_sgd._run._message import detail
+from lightning_sgd._run.finding import (
+    Finding,
+)
 from lightning_sgd._run.log import logger_names
 from lightning_sgd._tensors.batches import tensors_in
 from lightning_sgd.functional.distributed.outer_optimizer import MakeOptimizer, OuterOptimizerName
@@ -451,17 +454,23 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
             "elastic/committed_fraction": self._running.committed.fraction,
         } | self._compensation_metrics()
 
-    def _conclusion(self) -> str:
+    def _make_findings(self) -> list[Finding]:
         coordinator, traffic = self._running, self._committed.link.traffic
         num_lost = sum(event["kind"] == "lost" for event in self.events)
-        return (
-            f"{self.num_replica_steps} steps{self._traffic_log.pace()}; "
-            + detail(f"{coordinator.num_commits} rounds, ")
-            + f"replicas lost: {num_lost}; {coordinator.committed.fraction:.0%} of all replicas' steps were committed"
-            + detail(f"; replica {self.replica_id} sent {format_bytes(traffic.num_bytes)}")
-            + detail(f" and waited {traffic.seconds:.2f} s")
-            + "."
-        ) + self._advise_compensation()
+        finding = Finding(
+            severity="info",
+            code="traffic",
+            summary=(
+                f"{self.num_replica_steps} steps{self._traffic_log.pace()}; replicas lost: {num_lost}; "
+                f"{coordinator.committed.fraction:.0%} of all replicas' steps were committed."
+            ),
+            details=(
+                f"The run had {coordinator.num_commits} rounds; replica {self.replica_id} sent "
+                f"{format_bytes(traffic.num_bytes)} and waited {traffic.seconds:.2f} s."
+            ),
+            values={"bytes_sent": traffic.num_bytes, "replicas_lost": num_lost},
+        )
+        return [finding, *self._advise_compensation()]
 
     def on_exception(self, exception: BaseException) -> None:
         """Exit with 143 on SIGTERM also in a replica of one rank, so that a restart loop does not take it for done."""

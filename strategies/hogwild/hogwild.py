@@ -22,6 +22,11 @@ from lightning_sgd._inputs.validation import (
     warn_outside_intended_use,
 )
 from lightning_sgd._lightning.plugins import requested_devices
+from lightning_sgd._run.finding import (
+    Finding,
+    diverged,
+    with_caveat,
+)
 from lightning_sgd.functional.distributed.flat_buffers import real
 from lightning_sgd.functional.distributed.hogwild import (
     DelayRecord,
@@ -451,15 +456,17 @@ class HogwildStrategy(EqualReplicasStrategy):
                     f"{schedule.steps.max_delay}: set its `max_delay` to {largest} or more."
                 )
 
-    def _conclusion(self) -> str:
-        end = super()._conclusion()
-        if self.delays is None:
-            return end
+    def _make_findings(self) -> list[Finding]:
+        traffic = self._traffic_log.finding()
+        if (delays := self.delays) is None:
+            return [traffic]
+        staleness = f"Gradient staleness was {delays.mean:.3g} updates on average, {delays.largest} at most."
+        findings = [with_caveat(traffic, staleness)]
         for rank, step in enumerate(self._nonfinite_steps):
             if step:
-                end += f" Rank {rank} corrupted the model with a non-finite gradient in its step {step}."
-        mean, largest = self.delays.mean, self.delays.largest
-        return end + f" Gradient staleness was {mean:.3g} updates on average, {largest} at most."
+                cause = f"Rank {rank} corrupted the model with a non-finite gradient in its step {step}."
+                findings.append(diverged(f"training diverged. {cause}", rank=rank, step=step))
+        return findings
 
     def close(self) -> None:
         """Move this rank's model out of shared memory and notify the other ranks."""

@@ -15,7 +15,7 @@ from torch.optim import SGD
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, expect_one_of, expect_whole
-from lightning_sgd._run._message import detail, returns_str
+from lightning_sgd._run._message import detail
 from lightning_sgd.functional.distributed.outer_optimizer import (
     MakeOptimizer,
     describe_outer_step,
@@ -226,9 +226,11 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         """Whether validation uses the common model, rather than each rank's own."""
         return self.eval_model != "local"
 
-    @returns_str
     def describe(self) -> str:
         """Describe when models are pulled back, and how that changes the learning rate."""
+        return str(self._describe())
+
+    def _describe(self) -> str:
         waits = "" if self.in_background else ", without overlap"
         begin, parts = describe_warm_up(self.warmup_steps), self._describe_exchange()
         if self.make_outer is not None:

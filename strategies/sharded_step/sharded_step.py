@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import Words, expect, expect_switch
 from lightning_sgd._lightning.namespaces import is_instance
-from lightning_sgd._run._message import detail, returns_str
+from lightning_sgd._run._message import detail
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._core.step import Phase
 from lightning_sgd.strategies._core.unwrapped import InitialWeights, StartMethod
@@ -125,9 +125,11 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         """Whether gradients are combined in place of DDP's all-reduce."""
         return not self.is_alone
 
-    @returns_str
     def describe(self) -> str:
         """Describe how the optimizer step is sharded."""
+        return str(self._describe())
+
+    def _describe(self) -> str:
         how = "sharded" + detail(": every rank updates one slice and keeps its optimizer state")
         if not self._sliced:
             return how

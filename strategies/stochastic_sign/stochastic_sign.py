@@ -20,7 +20,12 @@ from lightning_sgd._inputs.validation import (
     is_finite_at_least,
     warn_no_effect,
 )
-from lightning_sgd._run._message import detail, returns_str
+from lightning_sgd._run._message import detail
+from lightning_sgd._run.finding import (
+    Finding,
+    with_caveat,
+    with_details,
+)
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.flat_buffers import carry_over, spans
 from lightning_sgd.functional.distributed.stochastic_sign import common_widths, exceeds_noise
@@ -208,9 +213,11 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         self._found: dict[str, float] = {}
         self._logged_shares: dict[str, float] = {}
 
-    @returns_str
     def describe(self) -> str:
         """Describe how gradients are compressed and aggregated."""
+        return str(self._describe())
+
+    def _describe(self) -> str:
         unit = "micro-batch" if self._micro_batches_vote else "rank"
         how = "with error feedback" if self.error_feedback else "by majority"
         if self.feedback_rule == "vote":
@@ -502,9 +509,9 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         super().after_step(replica)
         self.compressor.finish(self._replicas[replica.index])
 
-    def _conclusion(self) -> str:
-        said = super()._conclusion() + detail(self._say_shares())
-        return said + self.compressor.conclude(self._num_votes)
+    def _make_findings(self) -> list[Finding]:
+        traffic = with_details(self._traffic_log.finding(), self._say_shares())
+        return [with_caveat(traffic, self.compressor.conclude(self._num_votes))]
 
     def _say_shares(self) -> str:
         shares = {key.split("/")[1]: 100 * x for key, x in self._logged_shares.items()}

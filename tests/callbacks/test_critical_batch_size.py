@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 from lightning_sgd import CriticalBatchSizeMonitor, LocalSGDStrategy
 from lightning_sgd.callbacks.critical_batch_size_monitor import (
     describe_noise_scale,
-    recommend_batch_size,
+    judge_batch_size,
 )
 from lightning_sgd.functional.noise.noise_scale import NoiseScale
 
@@ -146,7 +146,7 @@ def test_where_nothing_but_noise_is_seen_the_value_is_infinite_and_the_bound_is_
     assert found["critical_batch_size/high"] == math.inf
     assert 100 < found["critical_batch_size/low"] < found["critical_batch_size/noise_scale"]
     scale = monitor.noise_scale
-    assert recommend_batch_size(scale, 8).startswith(", above the batch size of 8. ")
+    assert judge_batch_size(scale, 8, None, "").code == "larger_batch"
 
 
 # Training does not notice
@@ -185,8 +185,8 @@ def test_lines_and_figure(tmp_path, caplog):
 
 def test_nothing_is_recommended_without_a_bound():
     # Any batch size lies between 0 and infinity.
-    found = recommend_batch_size(NoiseScale(31.7, 0.0, math.inf), 24)
-    assert found == ". That is too uncertain to recommend a batch size."
+    found = judge_batch_size(NoiseScale(31.7, 0.0, math.inf), 24, None, "")
+    assert found.code == "batch_size_inconclusive"
 
 
 @pytest.mark.usefixtures("verbose")
@@ -230,14 +230,6 @@ def test_the_batches_of_a_stream_tell_their_size(tmp_path, caplog):
     assert "noise scale" in last
 
 
-MEANING = "The critical batch size is typically 1 to 10 times the noise scale."
-LARGER, SMALLER = (
-    f", {x} the batch size of {{}}. {MEANING} Batch size" for x in ("above", "far below")
-)
-ADAM = " (square-root rule for Adam)."
-KEEP = f". {MEANING} Keep the batch size of {{}}."
-
-
 @pytest.mark.parametrize(
     ("scale", "batch_size", "rule", "expected"),
     [
@@ -246,39 +238,46 @@ KEEP = f". {MEANING} Keep the batch size of {{}}."
             (512, 400, 700),
             32,
             "SGD",
-            f"{LARGER} 512 would take about 0.12 times the steps, at up to 8.5 times the learning rate.",
+            "Batch size 512 would take about 0.12 times the steps, at up to 8.5 times the learning rate.",
         ),
         (
             (512, 400, 700),
             32,
             "Adam",
-            f"{LARGER} 512 would take about 0.12 times the steps, at 4 times the learning rate{ADAM}",
+            "Batch size 512 would take about 0.12 times the steps, at 4 times the learning rate.",
         ),
         # From the lower end: (1 + 142/128)/(1 + 142/32), and (1 + 64/64)/(1 + 64/16).
-        ((956, 142, math.inf), 32, None, f"{LARGER} 128 would take about 0.39 times the steps."),
-        ((956, 142, 9000), 32, None, f"{LARGER} 128 would take about 0.39 times the steps."),
-        ((math.inf, 64, math.inf), 16, None, f"{LARGER} 64 would take about 0.4 times the steps."),
+        ((956, 142, math.inf), 32, None, "Batch size 128 would take about 0.39 times the steps."),
+        ((956, 142, 9000), 32, None, "Batch size 128 would take about 0.39 times the steps."),
+        ((math.inf, 64, math.inf), 16, None, "Batch size 64 would take about 0.4 times the steps."),
         # From ten times the upper end: (1 + 200/256)/(1 + 200/1024).
         (
             (16, 12, 20),
             1024,
             "SGD",
-            f"{SMALLER} 256 would take about 1.5 times the steps, at 0.67 times the learning rate.",
+            "Batch size 256 would take about 1.5 times the steps, at 0.67 times the learning rate.",
         ),
-        ((0, 0, 0), 8, None, f"{SMALLER} 1 would take about 1.8 times the steps."),
-        ((64, 55, 80), 1024, "SGD", KEEP),
-        ((100, 50, 150), 100, "SGD", KEEP),
-        ((36, 33, 40), 32, "SGD", KEEP),
-        ((191, 70, 700), 640, "SGD", KEEP),
+        ((0, 0, 0), 8, None, "Batch size 1 would take about 1.8 times the steps."),
+        ((64, 55, 80), 1024, "SGD", None),
+        ((100, 50, 150), 100, "SGD", None),
+        ((36, 33, 40), 32, "SGD", None),
+        ((191, 70, 700), 640, "SGD", None),
     ],
 )
 def test_advice(scale, batch_size, rule, expected):
-    assert recommend_batch_size(NoiseScale(*scale), batch_size, rule) == expected.format(batch_size)
+    finding = judge_batch_size(NoiseScale(*scale), batch_size, rule, "")
+    assert finding.action == expected
+    if expected is None:
+        assert (finding.severity, finding.code) == ("ok", "batch_size_fits")
+    else:
+        advised = int(expected.split()[2])
+        assert finding.values["advised_batch_size"] == advised
+        assert finding.code == ("larger_batch" if advised > batch_size else "smaller_batch")
 
 
 @pytest.mark.parametrize(
     ("kind", "ending"),
-    [("SGD", "learning rate."), ("AdamW", "rule for Adam)."), ("Adagrad", "times the steps.")],
+    [("SGD", "learning rate."), ("AdamW", "learning rate."), ("Adagrad", "times the steps.")],
 )
 def test_the_rule_for_the_learning_rate_is_the_optimizers(tmp_path, kind, ending):
     module, monitor = Linear(), watch()
@@ -286,24 +285,21 @@ def test_the_rule_for_the_learning_rate_is_the_optimizers(tmp_path, kind, ending
     run = trainer(tmp_path, callbacks=[monitor], max_steps=4)
     run.fit(module, DataLoader(TensorDataset(data()), 8))
     assert monitor.describe_findings().endswith(ending)
+    assert ("rule for Adam" in monitor.findings[0].details) == (kind == "AdamW")
+    monitor.batch_of_step = None
+    assert monitor.describe_findings().startswith("the batch size is unknown")
 
 
 def test_advice_without_ground():
-    assert recommend_batch_size(NoiseScale(9.0, 5.0, 15.0), None) == f". {MEANING}"
-    assert (
-        recommend_batch_size(NoiseScale(math.nan, 0.0, math.inf), 8)
-        == ". That is too uncertain to recommend a batch size."
-    )
+    finding = judge_batch_size(NoiseScale(math.nan, 0.0, math.inf), 8, None, "")
+    assert (finding.code, finding.action) == ("batch_size_inconclusive", None)
 
 
 def test_a_noise_scale_in_words():
     scale = NoiseScale(123.4, 100.0, 200.0)
-    assert (
-        describe_noise_scale(scale, [7])
-        == "noise scale 123 samples (between 100 and 200) at step 7"
-    )
-    assert describe_noise_scale(NoiseScale(956.0, 90.0, math.inf), [0, 9]) == (
-        "noise scale over steps 0 to 9, at least 90 samples"
+    assert describe_noise_scale(scale) == "noise scale 123 samples (between 100 and 200)"
+    assert describe_noise_scale(NoiseScale(956.0, 90.0, math.inf)) == (
+        "noise scale at least 90 samples"
     )
 
 
@@ -341,5 +337,5 @@ def test_it_looks_every_100_steps_by_default():
 
 @pytest.mark.parametrize("batch_size", [8, 512 + 128])
 def test_a_wide_interval_does_not_make_a_noise_scale_close(batch_size):
-    found = recommend_batch_size(NoiseScale(191.0, 7.31, 700.0), batch_size)
-    assert found == ". That is too uncertain to recommend a batch size."
+    found = judge_batch_size(NoiseScale(191.0, 7.31, 700.0), batch_size, None, "")
+    assert found.code == "batch_size_inconclusive"

@@ -1,6 +1,6 @@
-"""Planted problems and healthy controls, for the closing messages of callbacks at their defaults.
+"""Planted problems and healthy controls, for the findings of callbacks at their defaults.
 
-A test of a problem asserts what the terminal shows: the problem, its place and a remedy. It then applies the remedy.
+A test of a problem asserts its code, its severity and the values that locate it. It then applies the remedy.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import csv
 import json
 import math
-import re
+from dataclasses import asdict
 from functools import partial
 from statistics import fmean
 from typing import NamedTuple
@@ -27,6 +27,7 @@ from torch.utils.data import DataLoader, Subset, TensorDataset
 
 from lightning_sgd import (
     CriticalBatchSizeMonitor,
+    Finding,
     HardSampleMonitor,
     PrioritySampling,
     RankMonitor,
@@ -37,10 +38,6 @@ from lightning_sgd.callbacks._monitoring.recorders.gradient_window import Gradie
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:Experiment logs directory", "ignore:`training_step` returned `None`"
-)
-
-ALARMS = re.compile(
-    "stands out|not finite|diverged|spiked|were clipped|too short|no valid|nothing|collapsed|are dead"
 )
 
 
@@ -120,18 +117,21 @@ def plane(size=1024, slope=1.0, offset=0.0, noise=0.1):
 
 class Result(NamedTuple):
     model: Model
-    printed: dict[str, str]
-    full: dict[str, str]
+    findings: list[Finding]
 
     @property
-    def said(self):
-        (said,) = self.printed.values()
-        return said
+    def codes(self):
+        return [each.code for each in self.findings]
 
-    def find(self, pattern):
-        found = re.search(pattern, self.said)
-        assert found, self.said
-        return [float(each) for each in found.groups()]
+    @property
+    def warnings(self):
+        return [each.code for each in self.findings if each.severity == "warning"]
+
+    def find(self, severity, code):
+        assert self.codes.count(code) == 1, self.findings
+        finding = self.findings[self.codes.index(code)]
+        assert finding.severity == severity
+        return finding
 
 
 @pytest.fixture
@@ -148,13 +148,16 @@ def run(tmp_path, monkeypatch):
         settings = {"max_epochs": 4, "logger": logger, "log_every_n_steps": 1} | settings
         fitter = trainer(tmp_path, callbacks=[*callbacks, transcript], **settings)
         fitter.fit(model, DataLoader(data, size, shuffle=shuffle))
-        printed, names = {}, [kind.__name__ for kind in kinds]
-        for name in names:
+        for callback in callbacks:
+            name = type(callback).__name__
             start, *_, end = transcript.of(name)
-            check_layout(start, end)
-            printed[name] = " ".join(end.split())
-        stored = json.loads((tmp_path / "findings.json").read_text())["plugins"] if kinds else {}
-        return Result(model, printed, {name: stored[name]["end"] for name in names})
+            check_layout(start, end, len(callback.findings))
+            printed = " ".join(end.lower().split())
+            for finding in callback.findings:
+                assert f"{finding.summary} {finding.action or ''}".strip().lower() in printed
+            stored = json.loads((tmp_path / "findings.json").read_text())["findings"]
+            assert stored[name] == list(map(asdict, callback.findings))
+        return Result(model, [each for callback in callbacks for each in callback.findings])
 
     return fit
 
@@ -192,10 +195,18 @@ CONTROLS = {
 def test_a_healthy_run_alarms_nobody(run, name, kinds):
     model, data, settings = CONTROLS[name]()
     result = run(model, data, *kinds, max_epochs=6, **settings)
-    assert not [said for said in result.printed.values() if ALARMS.search(said)]
+    assert not result.warnings
+    alarms = {
+        "gradient_spikes",
+        "most_steps_clipped",
+        "run_too_short",
+        "not_measured",
+        "internal_error",
+    }
+    assert alarms.isdisjoint(result.codes)
     has_rare_class = name in ("rare class", "binary, imbalanced")
     if HardSampleMonitor in kinds:
-        assert ("hard as a whole" in result.printed["HardSampleMonitor"]) == has_rare_class
+        assert ("hard_class" in result.codes) == has_rare_class
 
 
 # HardSampleMonitor and PrioritySampling.
@@ -207,13 +218,12 @@ def test_wrong_labels(run, tmp_path, sizes):
     labels, right = data.tensors[1], data.tensors[1].clone()
     labels[::16] = (labels[::16] + 1) % 3
     result = run(Model(), data, HardSampleMonitor)
-    named = result.find(r"inspect the hardest samples, first at indices (\d+), (\d+), (\d+)\.")
+    named = result.find("warning", "wrong_labels").values["indices"]
     assert [index % 16 for index in named] == [0] * 3
-    assert "A group stands out, as wrong labels do." in result.said
     inspected = listed(tmp_path)[:80]
     labels[inspected] = right[inspected]
     assert (labels != right).sum() <= 3
-    assert not ALARMS.search(run(Model(), data, HardSampleMonitor).said)
+    assert not run(Model(), data, HardSampleMonitor).warnings
 
 
 @pytest.mark.parametrize(("loss", "width"), [(functional.cross_entropy, 2), (binary, 1)])
@@ -221,10 +231,10 @@ def test_a_rare_class_is_not_taken_for_wrong_labels(run, loss, width):
     data = blobs(1000, 24, distance=1.5)
     rare = TensorDataset(*data[data.tensors[1] == 1])
     result = run(Model(loss, width), data, HardSampleMonitor)
-    assert "class 1 (2.3% of the samples) is hard as a whole" in result.said
-    assert "Keep such a class" in result.said
-    assert not ALARMS.search(result.said)
-    assert "Class weights help" in result.full["HardSampleMonitor"]
+    finding = result.find("info", "hard_class")
+    assert finding.values == {"classes": [1]}
+    assert "2.3%" in finding.summary
+    assert not result.warnings
     if width == 2:
         weighted = run(Model(partial(loss, weight=torch.tensor([1.0, 40.0])), 2), data)
         assert weighted.model.loss_on(rare) < result.model.loss_on(rare) / 2
@@ -256,13 +266,14 @@ def test_a_sample_with_a_nan(run, tmp_path, name):
     (make, settings), data = NAN_RUNS[name], plane(256)
     data.tensors[0][137, 2] = math.nan
     result = run(make(), data, HardSampleMonitor, **settings)
-    assert result.find(r": the loss is not finite at index (\d+), first in batch \d+\.") == [137]
-    assert "fix or remove" in result.said
-    assert "rain until" not in result.full["HardSampleMonitor"]
+    values = result.find("warning", "non_finite_loss").values
+    assert values["indices"] == [137]
+    assert values["is_corrupt"]
+    assert "run_too_short" not in result.codes
     assert listed(tmp_path)[0] == 137
     rest = without(data, [137])
     fixed = run(make(), rest, HardSampleMonitor, **settings)
-    assert "not finite" not in fixed.full["HardSampleMonitor"]
+    assert "non_finite_loss" not in fixed.codes
     assert math.isfinite(fixed.model.loss_on(rest))
 
 
@@ -272,30 +283,43 @@ def test_a_nan_that_the_loss_makes_is_named_in_the_whole_data_set(run):
     make = partial(Skipping, lambda outputs, targets: squared(outputs, targets.log()), 1)
     part = Subset(data, range(255, 0, -1))
     result = run(make(), part, HardSampleMonitor, shuffle=False)
-    said = "indices 200, 40 of the whole data set, first in batch 1. Check the data there."
-    assert said in result.said
+    finding = result.find("warning", "non_finite_loss")
+    places = {"indices": [55, 215], "original_indices": [200, 40]}
+    assert finding.values == {**places, "batch": 1, "is_corrupt": False}
+    assert "200, 40 of the whole" in finding.summary
+    assert "learning rate" not in finding.action
 
 
 def test_samples_that_fail_after_the_weights_are_not_named(run):
     data = plane(256, offset=20.0)
     data.tensors[1][100] = -1.0
     make = partial(Model, lambda outputs, targets: squared(outputs, targets.log()), 1)
-    said = run(make(), data, HardSampleMonitor, shuffle=False).said
-    assert "not finite at index 100, first in batch 3. Check the data there, or lower" in said
+    finding = run(make(), data, HardSampleMonitor, shuffle=False).find("warning", "non_finite_loss")
+    assert (finding.values["indices"], finding.values["batch"]) == ([100], 3)
+    assert "learning rate" in finding.action
     rest = without(data, [100])
     assert math.isfinite(run(make(), rest).model.loss_on(rest))
+
+
+def test_a_nan_and_wrong_labels_are_two_findings(run):
+    data = blobs(256, 256, 256, 256, distance=4.0)
+    data.tensors[1][::16] = (data.tensors[1][::16] + 1) % 3
+    data.tensors[0][137, 2] = math.nan
+    assert run(Skipping(), data, HardSampleMonitor).warnings == ["non_finite_loss", "wrong_labels"]
 
 
 def test_a_run_that_is_too_short(run):
     data = blobs(64, 64, 64, 64)
     result = run(Model(), data, HardSampleMonitor, max_epochs=1)
-    (num,) = result.find(r"too short .* Train until each sample has been seen (\d+) times")
-    assert "inspect" in run(Model(), data, HardSampleMonitor, max_epochs=int(num)).said
+    num = result.find("info", "run_too_short").values["min_visits"]
+    assert run(Model(), data, HardSampleMonitor, max_epochs=num).codes == ["hardest_samples"]
 
 
 def test_priority_sampling_says_that_a_class_is_hard(run):
     result = run(Model(width=2), blobs(1000, 24, distance=1.0), PrioritySampling)
-    assert "class 1 (2.3% of the samples) is hard as a whole." in result.said
+    finding = result.find("info", "hard_class")
+    assert finding.values == {"classes": [1]}
+    assert "2.3%" in finding.summary
 
 
 def test_priority_sampling_names_wrong_targets_in_the_whole_data_set(run):
@@ -303,11 +327,9 @@ def test_priority_sampling_names_wrong_targets_in_the_whole_data_set(run):
     data.tensors[1][[100, 300, 500]] += 20
     part = Subset(data, range(639, 63, -1))
     result = run(regressor(), part, PrioritySampling)
-    named = result.find(
-        r"wrong labels, first at indices (\d+), (\d+), (\d+) of the whole data set\."
-    )
+    named = result.find("info", "sampled_by_priority").values["original_indices"][:3]
     assert sorted(named) == [100, 300, 500]
-    assert f"hardest samples {named[0]:.0f} (" in result.full["PrioritySampling"]
+    assert "{}, {}, {} of the whole".format(*named) in result.findings[0].action
     rest = without(data, named)
     fixed = run(regressor(), rest, PrioritySampling)
     assert fixed.model.loss_on(rest) < result.model.loss_on(rest) / 2
@@ -325,13 +347,12 @@ def test_late_spikes_after_large_first_steps(run, optimizer):
         data.tensors[1][32 * step : 32 * (step + 1)] += 3
     fit, make = partial(run, max_epochs=1, shuffle=False), partial(regressor, optimizer=optimizer)
     result = fit(make(), data, TailIndexMonitor)
-    step, value = result.find(
-        r"spiked \d+ times, most at step (\d+)\. Set `gradient_clip_val=(\S+)`"
-    )
-    assert step in steps
+    values = result.find("warning", "gradient_spikes").values
+    value = values["gradient_clip_val"]
+    assert values["step"] in steps
     assert value < min(result.model.norms[step] for step in steps) / 3
     above = [norm > value for norm in result.model.norms]
-    assert result.find(r"(\d+)% of steps exceed it") == [pytest.approx(100 * fmean(above), abs=2)]
+    assert values["clipped_fraction"] == pytest.approx(fmean(above), abs=0.02)
     clipped = fit(make(), data, gradient_clip_val=value)
     assert clipped.model.loss_on(clean) < result.model.loss_on(clean) / 2
 
@@ -341,11 +362,12 @@ def test_one_batch_with_a_nan(run, num_steps):
     data = plane(32 * 200)
     data.tensors[0][32 * 137 + 5, 0] = math.nan
     fit = partial(run, max_epochs=1, max_steps=num_steps, shuffle=False)
-    said = fit(regressor(), data, TailIndexMonitor).said
-    assert "has not been finite since step 137. It had not grown before." in said
-    assert "learning rate" not in said
-    assert "`HardSampleMonitor` names the sample" in said
-    rest = without(data, fit(regressor(), data, HardSampleMonitor).find(r"at index (\d+)"))
+    finding = fit(regressor(), data, TailIndexMonitor).find("warning", "diverged")
+    assert finding.values == {"step": 137, "has_grown": False}
+    assert "learning rate" not in finding.action
+    assert "HardSampleMonitor" in finding.action
+    finding = fit(regressor(), data, HardSampleMonitor).find("warning", "non_finite_loss")
+    rest = without(data, finding.values["indices"])
     assert math.isfinite(fit(regressor(), rest).model.loss_on(rest))
 
 
@@ -354,8 +376,10 @@ def test_unread_steps_leave_the_cause_of_a_nan_open(run, monkeypatch):
     monkeypatch.setattr(TailIndexMonitor, "_pace", lambda *args: None)
     data = plane(32 * 80)
     data.tensors[0][32 * 57, 0] = math.nan
-    said = run(regressor(), data, TailIndexMonitor, max_epochs=1, shuffle=False).said
-    assert "since step 60 at the latest, and was finite at step 50. Check the data" in said
+    result = run(regressor(), data, TailIndexMonitor, max_epochs=1, shuffle=False)
+    finding = result.find("warning", "diverged")
+    assert finding.values == {"step": 60, "has_grown": None}
+    assert "finite at step 50" in finding.summary
 
 
 @pytest.mark.parametrize("lr", [0.3, 30.0])
@@ -363,10 +387,9 @@ def test_a_learning_rate_that_is_too_high(run, lr):
     data, make = plane(), lambda lr: regressor(optimizer=partial(SGD, lr=lr))
     result = run(make(lr), data, TailIndexMonitor, HardSampleMonitor, max_epochs=2)
     step = next(k for k, norm in enumerate(result.model.norms) if not math.isfinite(norm))
-    said = result.printed["TailIndexMonitor"]
-    assert f"has not been finite since step {step}. It grew to" in said
-    assert "try a lower learning rate" in said
-    assert "or lower the learning rate" in result.printed["HardSampleMonitor"]
+    assert result.find("warning", "diverged").values == {"step": step, "has_grown": True}
+    for code in ("diverged", "non_finite_loss"):
+        assert "learning rate" in result.find("warning", code).action
     assert run(make(0.03), data, max_epochs=2).model.loss_on(data) < 1
 
 
@@ -374,20 +397,19 @@ def test_clipping_of_every_step_under_sgd(run):
     data, fit = plane(32 * 150, 3), partial(run, max_epochs=1)
     make = partial(regressor, optimizer=partial(SGD, lr=0.003))
     result = fit(make(), data, TailIndexMonitor, gradient_clip_val=1.0)
-    pattern = r"About (\d+)% of the steps were clipped, so SGD ran at (\S+)% of its learning rate\. Try `\w+=(\S+)`"
-    fraction, factor, value = result.find(pattern)
+    values = result.find("warning", "most_steps_clipped").values
     norms = result.model.norms
-    assert fraction == pytest.approx(100 * fmean(norm > 1 for norm in norms), abs=1)
-    assert factor == pytest.approx(100 * fmean(min(1 / norm, 1) for norm in norms), rel=0.03)
-    raised = fit(make(), data, TailIndexMonitor, gradient_clip_val=value)
+    assert values["clipped_fraction"] == pytest.approx(fmean(x > 1 for x in norms), abs=0.01)
+    assert values["lr_factor"] == pytest.approx(fmean(min(1 / x, 1) for x in norms), rel=0.03)
+    raised = fit(make(), data, TailIndexMonitor, gradient_clip_val=values["gradient_clip_val"])
     assert raised.model.loss_on(data) < result.model.loss_on(data) / 10
-    assert "were clipped" not in raised.said
+    assert "most_steps_clipped" not in raised.codes
 
 
 def test_clipping_of_every_step_under_adam(run):
     data = plane(32 * 150, noise=1.0)
     clipped = run(regressor(), data, TailIndexMonitor, max_epochs=1, gradient_clip_val=0.1)
-    assert "About 100% of the steps were clipped, which matters little under Adam." in clipped.said
+    assert clipped.find("info", "most_steps_clipped").values["clipped_fraction"] > 0.995
     free = run(regressor(), data, max_epochs=1)
     assert clipped.model.loss_on(data) == pytest.approx(free.model.loss_on(data), rel=0.1)
 
@@ -398,13 +420,11 @@ def test_clipping_of_every_step_under_adam(run):
 def test_a_batch_far_below_the_noise_scale(run):
     data, make = plane(4096, noise=3.0), lambda lr: regressor(optimizer=partial(Adam, lr=lr))
     result = run(make(1e-3), data, CriticalBatchSizeMonitor, size=4, max_epochs=1)
-    pattern = (
-        r"Batch size (\d+) would take about (\S+) times the steps, at (\S+) times the learning"
-    )
-    size, steps, rate = result.find(pattern)
+    values = result.find("info", "larger_batch").values
+    size, steps, rate = (values[key] for key in ("advised_batch_size", "steps_factor", "lr_factor"))
     fit = partial(run, max_epochs=-1, max_steps=round(1024 * steps))
     clean = plane(4096, noise=0.0)
-    advised = fit(make(1e-3 * rate), data, size=int(size)).model.loss_on(clean)
+    advised = fit(make(1e-3 * rate), data, size=size).model.loss_on(clean)
     assert advised < 1.5 * result.model.loss_on(clean)
     assert advised < fit(make(1e-3), data, size=4).model.loss_on(clean) / 2
 
@@ -434,7 +454,7 @@ def test_weights_that_oscillate_do_not_inflate_the_noise_scale(run, monkeypatch,
     data = TensorDataset(torch.randn(16 * 300, 100) + 0.25)
     result = run(Valley(curvature), data, CriticalBatchSizeMonitor, size=16, max_epochs=1)
     truth = 100 / fmean(99 * 0.25**2 + first**2 for first in result.model.firsts[150:])
-    assert result.find(r"noise scale (\S+) samples") == [pytest.approx(truth, rel=0.3)]
+    assert result.findings[0].values["noise_scale"] == pytest.approx(truth, rel=0.3)
     assert (result.model.trainer.callbacks[0].recorder is None) == (curvature > 2)
 
 
@@ -464,10 +484,11 @@ def test_a_post_norm_transformer(run, remedy):
     fit = partial(run, max_epochs=2)
     with pytest.warns(UserWarning, match="RankMonitor found that the features collapsed by step"):
         broken = fit(Transformer(), data, RankMonitor)
-    broken.find(r"collapsed by step (\d+), first at the input of (?:net|head)\.")
-    assert "Lower or warm up the learning rate, or use pre-norm" in broken.said
+    finding = broken.find("warning", "feature_collapse")
+    assert finding.values["layer"] in dict(broken.model.named_parameters())
+    assert "pre-norm" in finding.action
     healthy = fit(Transformer(**remedy), data, RankMonitor)
-    assert not ALARMS.search(healthy.said)
+    assert healthy.codes == ["no_collapse"]
     ranks = []
     for result in (broken, healthy):
         values = torch.linalg.svdvals(result.model.net(data[:256][0]).mean(1).detach())
@@ -486,6 +507,32 @@ def test_dead_units(run):
     data = blobs(256, 256, 256, 256)
     with pytest.warns(UserWarning, match="RankMonitor found that all units are dead by step"):
         broken = run(model(1.0), data, RankMonitor)
-    (index,) = broken.find(r"dead by step \d+, first at the input of net\.(\d)\.weight\. Lower the")
+    _, index, _ = broken.find("warning", "dead_units").values["layer"].split(".")
     assert broken.model.net[: int(index)](data[:][0]).count_nonzero() == 0
-    assert not ALARMS.search(run(model(0.01), data, RankMonitor).said)
+    healthy = run(model(0.01), data, RankMonitor).find("ok", "no_collapse")
+    assert healthy.values == {"num_layers": 4, "step": 128}
+
+
+@pytest.mark.parametrize(
+    ("middle", "arguments", "num_steps", "code"),
+    [
+        (nn.ReLU, {}, 20, "no_collapse"),
+        (nn.ReLU, {}, 19, "collapse_inconclusive"),
+        (nn.Dropout, {}, 20, "collapse_inconclusive"),
+        (nn.ReLU, {"measure_features": False}, 20, "collapse_inconclusive"),
+        (nn.ReLU, {"include": ["net.0*"]}, 20, "collapse_inconclusive"),
+    ],
+    ids=["judged", "too short", "dropout", "no features", "only the data"],
+)
+def test_a_check_that_could_not_fail_is_not_ok(run, middle, arguments, num_steps, code):
+    kind = partial(RankMonitor, save_figure=False, **arguments)
+    result = run(Model(width=8, middle=middle), blobs(512, 512), kind, max_steps=num_steps)
+    assert result.find("ok" if code == "no_collapse" else "info", code)
+
+
+@pytest.mark.parametrize(("num_steps", "severity"), [(2, "info"), (20, "warning")])
+def test_a_matrix_that_starts_at_zero_gets_time(run, num_steps, severity):
+    model = Model(width=8, optimizer=partial(SGD, lr=0.0))
+    nn.init.zeros_(model.net[2].weight)
+    result = run(model, blobs(512, 512), RankMonitor, max_steps=num_steps)
+    assert result.find(severity, "dead_matrices").values["layers"] == ["net.2.weight"]

@@ -13,7 +13,8 @@ from support.training import Regression, batches, trainer
 from torch import nn
 
 from lightning_sgd import RankMonitor, TeacherAlignmentMonitor, WeightRescaling
-from lightning_sgd.callbacks.rank_monitor.adapters import AdapterRank, describe_adapters
+from lightning_sgd._run.finding import full_text
+from lightning_sgd.callbacks.rank_monitor.adapters import AdapterRank, judge_adapters
 from lightning_sgd.functional.spectra.weight_matrices import LoRAUpdate, WeightMatrix
 
 pytestmark = pytest.mark.filterwarnings(
@@ -90,16 +91,18 @@ def test_the_heat_map_is_readable_with_long_names_and_ends_with_the_run(tmp_path
 
 
 @pytest.mark.parametrize(
-    ("used", "expected"),
+    ("used", "severity", "code", "expected"),
     [
-        ([0.0, 4.0], "1 of 2 are still zero. Check that"),
-        ([torch.nan, 4.0], "1 of 2 LoRA updates are not finite"),
-        ([7.9] * 8 + [7.0], "from a8 7.0/8 to a7 7.9/8). This is no evidence that a larger r"),
+        ([0.0, 4.0], "warning", "untrained_adapters", "1 of 2 are still zero."),
+        ([torch.nan, 4.0], "warning", "diverged", "1 of 2 LoRA updates are not finite"),
+        ([7.9] * 8 + [7.0], "info", "adapter_rank", "from a8 7.0/8 to a7 7.9/8."),
+        ([7.9], "info", "adapter_rank", "This is no evidence that a larger r"),
     ],
 )
-def test_advice_follows_the_finding(used, expected):
-    adapters = [AdapterRank(f"a{index}", value, 8) for index, value in enumerate(used)]
-    assert expected in ".".join(describe_adapters(adapters))
+def test_advice_follows_the_finding(used, severity, code, expected):
+    finding = judge_adapters([AdapterRank(f"a{index}", x, 8) for index, x in enumerate(used)])
+    assert (finding.severity, finding.code) == (severity, code)
+    assert expected in full_text([finding])
 
 
 def test_a_matrix_is_read_only_while_it_is_trained(tmp_path, monkeypatch):

@@ -23,6 +23,7 @@ from torch import nn
 
 import lightning_sgd
 from lightning_sgd import ByzantineStrategy, HogwildStrategy, LocalSGDStrategy, ShardedStepStrategy
+from lightning_sgd._run.finding import full_text
 from lightning_sgd.catalogue import plugins
 from lightning_sgd.cli import main
 from lightning_sgd.functional.distributed.buffer_rounds import buffer_periods
@@ -186,7 +187,7 @@ def fit(folder, strategy, module, max_steps=10, ckpt_path=None, **settings):
     assert not any(x._post_accumulate_grad_hooks for x in module.parameters())
     found = {"seen": module.seen, "final": dict(module.named_buffers()), "error": error}
     if not error and hasattr(strategy, "traffic"):
-        found |= {"bytes": strategy.traffic.num_bytes, "end": str(strategy._conclusion())}
+        found |= {"bytes": strategy.traffic.num_bytes, "end": full_text(strategy._make_findings())}
     return found | {"said": [str(x.message) for x in said]}
 
 

@@ -27,6 +27,7 @@ from support.waiting import wait_until
 from torch.utils.data import DataLoader, Sampler, TensorDataset
 
 from lightning_sgd import DiminishingLR, HogwildStrategy
+from lightning_sgd._run.finding import full_text
 from lightning_sgd.strategies.hogwild.hogwild import _is_finite
 from lightning_sgd.strategies.hogwild.shared_model import InitialStates
 
@@ -457,7 +458,7 @@ def test_only_the_origin_of_a_nan_reports_it(tmp_path):
             return super().training_step(batch, batch_idx) * (torch.nan if is_bad else 1)
 
         def on_fit_end(self):
-            said = [*(w.message for w in caught), self.trainer.strategy._conclusion()]
+            said = [*(w.message for w in caught), full_text(self.trainer.strategy._make_findings())]
             torch.save([str(each) for each in said], tmp_path / f"said.{self.global_rank}")
 
     with warnings.catch_warnings(record=True) as caught:

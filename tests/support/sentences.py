@@ -94,7 +94,7 @@ ALIGNMENT = "teacher_alignment/"
 SPAN = "input_span/"
 SIGN = "stochastic_sign/"
 EXCHANGE = [
-    (rf"^{NUMBER} steps at [^;]+ waiting; {NUMBER} MB sent by rank 0 in {NUMBER} messages", _sent)
+    (rf"^{NUMBER} steps at [^;]+ waiting; {NUMBER} MB sent .* that in {NUMBER} messages", _sent)
 ]
 DELAYS = "hogwild/delay_mean", "hogwild/delay_max"  # the same in every step in lockstep
 CLAIMS: dict[str, list[Claim]] = {
@@ -118,7 +118,7 @@ CLAIMS: dict[str, list[Claim]] = {
     ],
     "CriticalBatchSizeMonitor": [
         (rf"noise scale {NUMBER} samples", lasts(f"{NOISE}noise_scale")),
-        (rf", at least {NUMBER} samples", lasts(f"{NOISE}low")),
+        (rf"scale at least {NUMBER} samples", lasts(f"{NOISE}low")),
         (r"with an unbounded confidence interval", lambda log: []),
         (rf"between {NUMBER} and {NUMBER}\)", lasts(f"{NOISE}low", f"{NOISE}high")),
     ],
@@ -142,7 +142,7 @@ CLAIMS: dict[str, list[Claim]] = {
     ],
     "CommunicationMonitor": [
         (
-            rf"(?:^|; ){NUMBER} steps, per rank and step {NUMBER} kB, {NUMBER} messages",
+            rf"(?:^|\. ){NUMBER} steps, per rank and step {NUMBER} kB, {NUMBER} messages",
             lambda log: [
                 log.num_steps,
                 log.total("comm/bytes_per_step") / log.num_steps / 1e3,
@@ -151,7 +151,7 @@ CLAIMS: dict[str, list[Claim]] = {
         ),
     ],
     "ByzantineMonitor": [
-        (rf"^micro-batch 3 was rejected in {NUMBER} %", _rejected),
+        (rf": micro-batch 3 was rejected in {NUMBER} %", _rejected),
     ],
     "CurvatureMonitor": [
         (rf"was {NUMBER} times as long as the gradient", lasts("ml_bfgs/norm_ratio")),
@@ -220,7 +220,7 @@ CLAIMS: dict[str, list[Claim]] = {
     "OverlapLocalSGDStrategy": EXCHANGE,
     "ElasticLocalSGDStrategy": [
         (
-            rf"^{NUMBER} steps at [^;]+ waiting; {NUMBER} rounds?\b",
+            rf"^{NUMBER} steps at [^;]+ waiting; .* had {NUMBER} rounds?\b",
             lambda log: [log.num_steps, log.num_steps // 3],
         ),
     ],

@@ -10,10 +10,10 @@ from lightning.pytorch import Callback
 PATH = re.compile(r" (?:[A-Z]:)?[/\\]\S+$")
 
 
-def check_layout(start, end):
-    """One line at the start and at most two at the end, of at most 120 characters without a path."""
+def check_layout(start, end, num_findings=1):
+    """One line at the start and at most two for each finding, of at most 120 characters without a path."""
     assert len(start.splitlines()) == 1, start
-    assert len(end.splitlines()) <= 2, end
+    assert len(end.splitlines()) <= 2 * num_findings, end
     for line in (start, *end.splitlines()):
         assert len(PATH.sub("", line)) <= 120, line
 

@@ -12,7 +12,6 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
-from lightning_sgd._run._message import returns_str
 from lightning_sgd._run.length import num_training_steps
 from lightning_sgd._tensors.distributed import reduce_max, reduce_sum
 from lightning_sgd._tensors.shards import local_part
@@ -89,7 +88,6 @@ class NoiseRecorder(Recorder):
         """Time spent in hooks on tensors and modules."""
         return self._taps.seconds
 
-    @returns_str
     def describe(self) -> str:
         """Name the source."""
         return self._source.words if self._source else "the gradients of the training steps"

@@ -24,7 +24,8 @@ from lightning_sgd._inputs.validation import (
     warn_no_effect,
 )
 from lightning_sgd._run._message import detail
-from lightning_sgd._run.log import announce
+from lightning_sgd._run.instances import Instance
+from lightning_sgd._run.log import announce_start
 from lightning_sgd.data._resumable_module import ResumableDataModule
 from lightning_sgd.data.resumable import ResumableDataLoader
 from lightning_sgd.data.tables.batches import Batch, TableGroups, TableRows, as_it_is
@@ -178,7 +179,9 @@ class TableDataModule(ResumableDataModule):
     def train_dataloader(self) -> ResumableDataLoader[Batch]:
         """Return the training dataloader, shuffled deterministically per epoch."""
         if self.trainer is not None and not self._is_announced:
-            announce(self.trainer, type(self).__name__, "start", self._describe(self._fitted()))
+            announce_start(
+                self.trainer, Instance(type(self).__name__), self._describe(self._fitted())
+            )
             self._is_announced = True
         dataset, (num_ranks, rank) = self._dataset(self._split().train), self._ranks()
         # Lightning leaves a DistributedSampler alone and tells it the number of the epoch.

@@ -19,8 +19,13 @@ from lightning_sgd._inputs.validation import Words, expect, warn_at_user_line
 from lightning_sgd._lightning.modules import is_compiled
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.plugins import syncs_batchnorm
+from lightning_sgd._run.finding import (
+    diverged,
+    result,
+)
+from lightning_sgd._run.instances import Instance
 from lightning_sgd._run.length import num_training_epochs
-from lightning_sgd._run.log import announce
+from lightning_sgd._run.log import announce_end, announce_start
 from lightning_sgd.models.grownet.ensemble import Ensemble
 from lightning_sgd.models.grownet.plan import Phase, StagePlan
 from lightning_sgd.models.grownet.step_sizes import StepSizes
@@ -202,7 +207,7 @@ class PhasedModule(LightningModule):
         )
         if not left:
             sentence = f"already has {count_learners(done)}; increase `num_learners` to add more."
-        announce(self.trainer, type(self).__name__, "start", sentence)
+        announce_start(self.trainer, Instance(type(self).__name__), sentence)
 
     def on_train_epoch_start(self) -> None:
         """Start the next phase if it is due."""
@@ -232,22 +237,24 @@ class PhasedModule(LightningModule):
         self._unfreeze()
         self._earlier_best = None
         number = count_learners(len(self.ensemble.learners))
-        sentence = f"{number}; no completed stage was validated."
+        finding = result(f"{number}; no completed stage was validated.")
         if not all(param.isfinite().all() for param in self.parameters()):
-            remedy = "lower `lr`, or check the data for NaN and infinity"
-            sentence = f"{number} with non-finite weights: {remedy}."
+            remedy = "Lower `lr`, or check the data for NaN and infinity."
+            finding = diverged(
+                f"training diverged: {number} with non-finite weights.", action=remedy
+            )
         if self._best is not None:
             best = (
                 f"{count_learners(self._best['num_learners'])}, `val/loss` {self._best['loss']:.4g}"
             )
-            sentence = f"stopped at {number}; the best stage had {best}."
+            finding = result(f"stopped at {number}; the best stage had {best}.")
             if self._phase_of(self.trainer.current_epoch) is None:
                 self.restore_best_stage()
                 self._first_epoch = self.trainer.current_epoch
                 # A checkpoint that is written from now on has the optimizer of these weights.
                 renew_optimizer(self.trainer, self)
-                sentence = f"trained {number} and restored the best stage: {best}."
-        announce(self.trainer, type(self).__name__, "end", sentence)
+                finding = result(f"trained {number} and restored the best stage: {best}.")
+        announce_end(self.trainer, Instance(type(self).__name__), [finding])
 
     def configure_optimizers(self) -> Optimizer:
         """Build the optimizer of the phase."""

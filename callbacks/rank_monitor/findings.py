@@ -1,0 +1,91 @@
+"""Say whether weight matrices have died, and whether the features rule out a collapse."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import compress
+
+from torch import nn
+from torch.nn.modules.dropout import _DropoutNd
+
+from lightning_sgd._run.finding import (
+    Finding,
+    capitalized,
+    with_caveat,
+    with_details,
+)
+from lightning_sgd.callbacks._monitoring.layer_names import elide
+from lightning_sgd.callbacks.rank_monitor.collapse import COLLAPSED, PATIENCE, Features
+from lightning_sgd.callbacks.rank_monitor.feature_hooks import DATA
+from lightning_sgd.callbacks.rank_monitor.history import (
+    RankHistory,
+    describe_largest_fall,
+    describe_mean,
+)
+
+MIN_STEPS = min(PATIENCE)
+"""Layers that are initialized to zero may stay there for so long, as under a warm-up."""
+
+
+def find_dead_matrices(history: RankHistory, names: Sequence[str]) -> Finding | None:
+    """Return the matrices that have vanished or are not finite, if there are any."""
+    is_dead = ~history.alive(history.tables[-1])
+    if not (dead := list(compress(names, is_dead.tolist()))):
+        return None
+    step = history.times[-1]
+    is_early = step < MIN_STEPS and not history.first_norms()[is_dead].any()
+    verdict = "are still zero" if is_early else "have vanished or are not finite"
+    more = f" and {len(dead) - 1:,} more" if len(dead) > 1 else ""
+    return Finding(
+        severity="info" if is_early else "warning",
+        code="dead_matrices",
+        summary=f"weight matrices {verdict}: {elide(dead[0], 40)}{more}.",
+        action=None if is_early else "Check weight decay and learning rate.",
+        values={"layers": dead, "step": step},
+    )
+
+
+def rule_out_collapse(
+    latest: Mapping[str, Features], step: int, end: int, module: nn.Module
+) -> Finding:
+    """Say whether the features at ``step``, which show no collapse, could have; training ended at ``end``."""
+    varying = [
+        name
+        for name, each in latest.items()
+        if each.origin != DATA and each.feature_variation >= COLLAPSED and each.dead_fraction < 1
+    ]
+    when = f" by step {step}" if step < end else ""
+    if not latest:
+        summary = "no verdict on a collapse, because no features were measured."
+    elif step < MIN_STEPS:
+        summary = f"no collapse found{when}, but it takes {MIN_STEPS} steps to rule one out."
+    elif not varying:
+        summary = "no verdict on a collapse, because no hidden features could be judged."
+    elif _has_dropout(module):
+        summary = f"no collapse found{when}, but dropout can hide one."
+    else:
+        layers = "1 layer" if len(varying) == 1 else f"{len(varying):,} layers"
+        return Finding(
+            severity="ok",
+            code="no_collapse",
+            summary=f"no collapse found{when}: the input features of {layers} vary, and no weight matrix vanished.",
+            details="Only a total collapse is checked, and differences between tokens or pixels count as variation.",
+            values={"num_layers": len(varying), "step": step},
+        )
+    return Finding(severity="info", code="collapse_inconclusive", summary=summary)
+
+
+def with_trend(finding: Finding, history: RankHistory, names: Sequence[str]) -> Finding:
+    """Let the rank of the weights follow a verdict."""
+    series = history.headline()
+    finding = with_caveat(finding, f"The {describe_mean(series)}.")
+    return with_details(finding, f"{capitalized(describe_largest_fall(series, names))}.")
+
+
+def _has_dropout(module: nn.Module) -> bool:
+    for layer in module.modules():
+        # Attention and recurrent layers keep their probability as a number.
+        probability = layer.p if isinstance(layer, _DropoutNd) else vars(layer).get("dropout")
+        if layer.training and isinstance(probability, float) and probability > 0:
+            return True
+    return False
