@@ -41,6 +41,7 @@ VALUES = {
     "std": [0.5],
     "steps": [lightning_sgd.NNM()],
     "tol": [0.5],
+    "values": {"step": 3},
     "worker_weights": [1.0, 2.0],
 }
 """A valid value for each argument whose default is empty."""

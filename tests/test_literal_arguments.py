@@ -15,6 +15,7 @@ from tests.support.settings import SETTINGS
 
 REQUIRED: dict[str, dict[str, Any]] = {
     "CenteredClipping": {"num_byzantine": 1},
+    "Finding": {"severity": "info", "code": "result", "summary": "done."},
     "GeometricMedian": {"num_byzantine": 1},
     "SpectralFilter": {"num_byzantine": 1},
     "LpAttack": {"norm": "linf", "eps": 0.1},

@@ -299,6 +299,7 @@ class Monitor(GuardedCallback):
         """Take over what was measured in a process that Lightning has started."""
         if (results := self._worker_results.take()) is not None:
             self.load_results(results)
+        self._finding_store.read()
 
     def results(self) -> dict[str, Any]:
         """Return what :meth:`plot` needs, as tensors, numbers, texts, lists and dictionaries."""

@@ -46,6 +46,7 @@ class Features(NamedTuple):
     first_variation: float = nan
     since: float = nan  # the step of the first measurement that found a collapse which still lasts
     is_dead: float = 0.0
+    rows_per_sample: float = nan  # more than 1 for tokens or pixels
 
 
 @dataclass(slots=True)
@@ -61,6 +62,7 @@ class Summary:
     rank: float = nan
     variation: float = nan
     max_rank: float = nan
+    rows_per_sample: float = nan
 
     def add(self, inputs: Inputs, order: int, max_rows: int, has_bfloat16: bool) -> None:
         """Add a batch. Rounding to bfloat16 in any layer makes collapsed features differ."""
@@ -92,7 +94,7 @@ class Summary:
         if is_known and self.origin != DATA:
             since, is_dead = (step if isnan(since) else since) if is_certain else nan, dead == 1
         found = self.rank, self.variation, dead, self.max_rank, self.origin, self.order
-        return Features(*found, first, since, is_dead)
+        return Features(*found, first, since, is_dead, self.rows_per_sample)
 
 
 def find_collapse(latest: Mapping[str, Features]) -> Finding | None:

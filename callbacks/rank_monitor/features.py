@@ -18,6 +18,7 @@ from torch.nn.modules.conv import _ConvNd
 
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._tensors.distributed import reduce_sum
+from lightning_sgd._tensors.samples import batch_size_of
 from lightning_sgd.callbacks.rank_monitor.collapse import MIN_ROWS, Features, Summary
 from lightning_sgd.callbacks.rank_monitor.feature_hooks import FeatureHooks, Layer
 from lightning_sgd.callbacks.rank_monitor.heat_map import Panel
@@ -40,6 +41,7 @@ class FeatureTracker:
         self.seconds = 0.0  # not charged yet
         self._summaries: dict[str, Summary] = defaultdict(Summary)
         self._hooks: FeatureHooks | None = None
+        self._batch_size: float = math.nan  # of the batch that the hooks observe
         self._patches = Patches()
         self.track([])
 
@@ -69,6 +71,7 @@ class FeatureTracker:
             done = {name for name, each in self._summaries.items() if each.max_rank > 0}
             limits = {name: 0 if name in done else self._max_rows for name in self._layers}
             self._hooks = FeatureHooks(self._layers, limits, batch, attempt)
+            self._batch_size = batch_size_of(batch, trainer.train_dataloader) or math.nan
             run = partial(self._hooks.run, trainer.lightning_module)
             self._patches.wrap(trainer.strategy, "training_step", run)
 
@@ -81,6 +84,7 @@ class FeatureTracker:
         has_bfloat16 = any(each.extremes[0].dtype == torch.bfloat16 for each in inputs.values())
         for order, (name, each) in enumerate(inputs.items()):
             self._summaries[name].add(each, order, self._max_rows, has_bfloat16)
+            self._summaries[name].rows_per_sample = each.num_rows / self._batch_size
         if not self.num_batches:
             fewest = min((each.num_rows for each in inputs.values()), default=MIN_ROWS)
             self.window = math.ceil(MIN_ROWS / fewest) + 1
@@ -119,8 +123,11 @@ class FeatureTracker:
         """Return the history for the heat map."""
         if not self.tables:
             return []
-        tables = [pad(x, (0, 0, 0, num_matrices - len(x)), value=math.nan) for x in self.tables]
-        rank, variation, dead, max_rank, *_ = torch.stack(tables).unbind(-1)
+        # Only the fields that are drawn, since tables of 0.6.0 have fewer of the others.
+        tables = [
+            pad(x[:, :4], (0, 0, 0, num_matrices - len(x)), value=math.nan) for x in self.tables
+        ]
+        rank, variation, dead, max_rank = torch.stack(tables).unbind(-1)
         return [
             Panel("Feature rank", "fraction of max. rank", self.times, rank / max_rank),
             Panel("Variation", "log₁₀", self.times, variation.log10().clamp_min(-8), (-8, 0)),

@@ -10,7 +10,6 @@ from torch.nn.modules.dropout import _DropoutNd
 
 from lightning_sgd._run.finding import (
     Finding,
-    capitalized,
     with_caveat,
     with_details,
 )
@@ -25,6 +24,8 @@ from lightning_sgd.callbacks.rank_monitor.history import (
 
 MIN_STEPS = min(PATIENCE)
 """Layers that are initialized to zero may stay there for so long, as under a warm-up."""
+LOW_RANK = 2
+"""Features below this rank may have collapsed in part, or be all that a regression needs."""
 
 
 def find_dead_matrices(history: RankHistory, names: Sequence[str]) -> Finding | None:
@@ -50,36 +51,46 @@ def rule_out_collapse(
 ) -> Finding:
     """Say whether the features at ``step``, which show no collapse, could have; training ended at ``end``."""
     varying = [
-        name
-        for name, each in latest.items()
+        each
+        for each in latest.values()
         if each.origin != DATA and each.feature_variation >= COLLAPSED and each.dead_fraction < 1
     ]
-    when = f" by step {step}" if step < end else ""
-    if not latest:
-        summary = "no verdict on a collapse, because no features were measured."
-    elif step < MIN_STEPS:
-        summary = f"no collapse found{when}, but it takes {MIN_STEPS} steps to rule one out."
-    elif not varying:
+    if not varying:
         summary = "no verdict on a collapse, because no hidden features could be judged."
-    elif _has_dropout(module):
-        summary = f"no collapse found{when}, but dropout can hide one."
-    else:
-        layers = "1 layer" if len(varying) == 1 else f"{len(varying):,} layers"
-        return Finding(
-            severity="ok",
-            code="no_collapse",
-            summary=f"no collapse found{when}: the input features of {layers} vary, and no weight matrix vanished.",
-            details="Only a total collapse is checked, and differences between tokens or pixels count as variation.",
-            values={"num_layers": len(varying), "step": step},
-        )
-    return Finding(severity="info", code="collapse_inconclusive", summary=summary)
+        return Finding(severity="info", code="collapse_inconclusive", summary=summary)
+    verdict = f"no collapse found by step {step}" if step < end else "no collapse found"
+    if limit := _limit_of_check(varying, step, module):
+        summary = f"{verdict}, but {limit}."
+        return Finding(severity="info", code="collapse_inconclusive", summary=summary)
+    layers = "1 layer" if len(varying) == 1 else f"{len(varying):,} layers"
+    return Finding(
+        severity="ok",
+        code="no_collapse",
+        summary=f"{verdict}: the input features of {layers} vary, and no weight matrix vanished.",
+        details="The check finds only a total collapse.",
+        values={"num_layers": len(varying), "step": step},
+    )
 
 
 def with_trend(finding: Finding, history: RankHistory, names: Sequence[str]) -> Finding:
     """Let the rank of the weights follow a verdict."""
     series = history.headline()
     finding = with_caveat(finding, f"The {describe_mean(series)}.")
-    return with_details(finding, f"{capitalized(describe_largest_fall(series, names))}.")
+    return with_details(finding, f"By matrix: {describe_largest_fall(series, names)}.")
+
+
+def _limit_of_check(varying: Sequence[Features], step: int, module: nn.Module) -> str:
+    """Return why features that vary do not rule out a collapse; empty if they do."""
+    if step < MIN_STEPS:
+        return f"it takes {MIN_STEPS} steps to rule one out"
+    if (rank := min(each.feature_rank for each in varying)) < LOW_RANK:
+        return f"some features have a rank of only {rank:.1f}; compare with a healthy run"
+    if _has_dropout(module):
+        return "dropout can hide one"
+    last = max(varying, key=lambda each: each.order)
+    if last.rows_per_sample <= 1:
+        return ""
+    return "variation within a sample, as between tokens or pixels, can hide one"
 
 
 def _has_dropout(module: nn.Module) -> bool:

@@ -533,12 +533,13 @@ class RankMonitor(Monitor):
 
         # Dead matrices come first, as the likely cause of a collapse.
         problems = [find_dead_matrices(history, names), find_collapse(latest)]
-        findings = [each for each in (*problems, self._judge_adapters(adapters, end)) if each]
-        if any(problems) or any(each.severity == "warning" for each in findings):
-            verdict = findings.pop(0)
-        else:
-            verdict = rule_out_collapse(latest, step, end, pl_module)
+        adapter_finding = self._judge_adapters(adapters, end)
+        findings = [each for each in (*problems, adapter_finding) if each]
+        if not any(problems) and all(each.severity != "warning" for each in findings):
+            findings.append(rule_out_collapse(latest, step, end, pl_module))
 
+        # The numbers follow the first verdict.
+        verdict = findings.pop(0)
         few = self.too_few(trainer, len(self.history.headline().times))
         if not (any(problems) or adapters or few):
             verdict = with_trend(verdict, history, names)

@@ -15,9 +15,10 @@ CUSTOM = "custom"
 
 @dataclass(frozen=True, kw_only=True)
 class Finding:
-    """One result of a callback or strategy. After ``fit``, its attribute ``findings`` has them, most severe first.
+    """One result of a callback or strategy, as data.
 
-    Scripts can rely on ``severity``, ``code`` and ``values``. The wording may change between releases.
+    After ``fit``, a plug-in's attribute ``findings`` has its findings, most severe first. Scripts can rely on
+    ``severity``, ``code`` and ``values``. The wording of ``summary``, ``action`` and ``details`` may change.
 
     Args:
         severity: ``"warning"`` if the run has a problem, ``"ok"`` if a check that could have failed found nothing, and
@@ -55,7 +56,7 @@ class Finding:
                 f"Expected the `action` of a warning to say what to do, got {self.action!r}. "
                 "Give one, or use the severity 'info'."
             )
-        values = {name: _plain(value) for name, value in self.values.items()}
+        values = {str(name): _plain(value) for name, value in self.values.items()}
         object.__setattr__(self, "values", values)
 
 

@@ -7,7 +7,7 @@ from dataclasses import asdict
 from fnmatch import fnmatchcase
 from itertools import takewhile
 from multiprocessing.context import get_spawning_popen
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
 from lightning.pytorch import Trainer
 
@@ -61,8 +61,9 @@ class Reporter:
     @property
     def findings(self) -> tuple[Finding, ...]:
         """What the last ``fit`` has found, most severe first."""
-        findings: tuple[Finding, ...] = vars(self).get("findings", self._finding_store.read())
-        return findings
+        if "findings" in vars(self):
+            return cast("tuple[Finding, ...]", vars(self)["findings"])
+        return self._finding_store.read()
 
     @findings.setter
     def findings(self, value: Any) -> None:

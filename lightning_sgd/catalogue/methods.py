@@ -716,5 +716,6 @@ GROUPS: tuple[Group, ...] = (
     ),
     Group(title="Checkpoints", symbols=("export_checkpoint",)),
     Group(title="Parameter groups", symbols=("param_groups",)),
+    Group(title="Findings", symbols=("Finding",)),
     Group(title="Warnings", symbols=("NoEffectWarning", "OutsideIntendedUseWarning")),
 )

@@ -83,7 +83,8 @@ def fit(folder, of, callback, ranks=4):
         with warnings.catch_warnings(record=True) as caught:
             warnings.filterwarnings("always", ".*Check (its|the) data")
             quiet.fit(module, loader(ranks))
-        return callback.describe_end(quiet, module), [str(each.message) for each in caught]
+        said = callback.describe_end(quiet, module)
+        return said, [str(each.message) for each in caught], callback.findings
 
     return work
 
@@ -98,9 +99,12 @@ def test_warnings_and_the_line_at_the_end_name_rank_host_and_share(tmp_path):
     callback = monitor(alarm_share=0.5, horizon=5)
     outcomes = run_as_torchrun(fit(tmp_path, nonfinite, callback), 4, tmp_path)
     steps = 2 * NUM_BATCHES
-    expected = f"rank 3 on host {HOST} was rejected in 100 % of steps ({steps} steps measured)."
+    expected = "a worker looks faulty: "
+    expected += f"rank 3 on host {HOST} was rejected in 100 % of steps ({steps} steps measured)."
     expected += " Check the data and hardware of the workers named."
     assert [outcome.result[0] for outcome in outcomes] == [expected] * 4, outcomes[0].error
+    (finding,) = outcomes[0].result[2]
+    assert (finding.severity, finding.values) == ("warning", {"workers": [3]})
     assert [text.split(" Check its data")[0] for text in outcomes[0].result[1]] == [
         f"The gradient of rank 3 on host {HOST} (cpu) was non-finite in 4 steps, first in step 0.",
         f"rank 3 on host {HOST} was rejected in 100 % of the last 5 steps.",

@@ -163,7 +163,8 @@ def run(tmp_path):
     def run(ranks=2, **settings):
         outcomes = run_as_torchrun(partial(fit, tmp_path, **settings), ranks, tmp_path)
         assert [outcome.error for outcome in outcomes] == [""] * ranks
-        assert all(len(message.splitlines()) <= 2 for message in outcomes[0].result)
+        for message in outcomes[0].result:
+            assert len(message.partition("\n  strategy: ")[0].splitlines()) <= 2
         return outcomes[0].result
 
     return run
@@ -186,11 +187,11 @@ def expect_given(found, **wanted):
 
 
 def test_a_slow_ddp_run_ends_with_the_line_of_the_planner(run, plan):
-    finding, line = run()[0].splitlines()
+    finding, _, line = run()[0].rpartition("\n")
     # A quarter of: two hops, 64 kB at 5 MB/s, and 5 + 3 ms of encoding.
     assert finding == (
-        "CommunicationMonitor: 300 ms per step, 67% of it waiting. "
-        "For about 106 ms (loss -1.5% to +4.2% in our runs), try:"
+        "CommunicationMonitor: communication slows DDP down: 300 ms per step, 67% of it waiting.\n"
+        "  For about 106 ms (loss -1.5% to +4.2% in our runs), try:"
     )
     assert line.endswith("}}  # local_sgd_int2")
     found = plan()
@@ -237,7 +238,7 @@ def test_accumulated_batches_make_one_step_and_sparse_gradients_keep_ddp(run, pl
     [
         ({"rate": FAST, "ddp_waiting": 0.005}, "DDP is fine"),
         ({"ddp_waiting": 0.005}, "DDP is fine"),  # as with PowerSGD
-        ({"rate": FAST}, "Keep DDP: gradients cause little"),
+        ({"rate": FAST}, "gradients cause little of the wait"),
         ({"max_steps": 11}, "run at least 12 steps"),
     ],
 )
@@ -249,7 +250,7 @@ def test_no_strategy_is_advised_unless_it_would_help(run, settings, said):
 
 def test_the_line_for_nodes_of_two_ranks_trains(run, plan):
     run = partial(run, model=Averaged)
-    line = run(4, devices=2, rate=4e6, ddp_waiting=3.0)[0].splitlines()[1]
+    line = run(4, devices=2, rate=4e6, ddp_waiting=3.0)[0].splitlines()[-1]
     links = {"bandwidth": 4e6, "latency": LATENCY, "intra_node_bandwidth": INSIDE}
     links |= {"buffer_bytes": 1_002_400, "changing_bytes": 1e6, "statistics_bytes": 400}
     expect_given(plan(), ranks=4, gpus_per_node=2, **links)

@@ -178,7 +178,7 @@ def test_lines_and_figure(tmp_path, caplog):
     first, last = lines_of(tmp_path, caplog, watch(save_figure=True, every_n_steps=3))
     assert "noise scale from up to 16 gradients of extra batches, 49 sketch dimensions" in first
     assert "over steps 0 to 7" in last
-    assert "the batch size of 8" in last
+    assert "a batch above 8" in last
     assert (tmp_path / "critical_batch_size.png").stat().st_size > 10_000
     assert (tmp_path / "critical_batch_size.svg").exists()
 
@@ -212,7 +212,7 @@ def test_the_batch_of_a_step_counts_accumulated_batches(tmp_path, caplog):
 def test_what_stands_in_the_way_is_said(tmp_path, caplog):
     first, last = lines_of(tmp_path, caplog, watch(), TwoOptimizers(sgd))
     assert "nothing can be measured, because manual optimization requires `loss_fn`" in first
-    assert last.endswith("nothing was measured, because manual optimization requires `loss_fn`.")
+    assert last.endswith("was idle, because manual optimization requires `loss_fn`.")
     own = watch(loss_fn=lambda module, batch: loss_of(module.net, batch))
     _, last = lines_of(tmp_path, caplog, own, TwoOptimizers(sgd))
     assert "noise scale" in last

@@ -312,7 +312,7 @@ def test_a_run_that_is_too_short(run):
     data = blobs(64, 64, 64, 64)
     result = run(Model(), data, HardSampleMonitor, max_epochs=1)
     num = result.find("info", "run_too_short").values["min_visits"]
-    assert run(Model(), data, HardSampleMonitor, max_epochs=num).codes == ["hardest_samples"]
+    assert run(Model(), data, HardSampleMonitor, max_epochs=num).find("info", "hardest_samples")
 
 
 def test_priority_sampling_says_that_a_class_is_hard(run):
@@ -528,6 +528,19 @@ def test_a_check_that_could_not_fail_is_not_ok(run, middle, arguments, num_steps
     kind = partial(RankMonitor, save_figure=False, **arguments)
     result = run(Model(width=8, middle=middle), blobs(512, 512), kind, max_steps=num_steps)
     assert result.find("ok" if code == "no_collapse" else "info", code)
+
+
+def test_tokens_that_differ_do_not_rule_out_a_collapse(run):
+    """All samples are equal, and so are their outputs."""
+    data = TensorDataset(torch.randn(1, 8, 8).repeat(640, 1, 1), torch.randint(8, (640, 8)))
+    result = run(Model(width=8), data, RankMonitor, max_epochs=1)
+    assert "tokens" in result.find("info", "collapse_inconclusive").summary
+
+
+def test_features_of_rank_one_are_not_ok(run):
+    model = Model(width=8, middle=lambda: nn.Sequential(nn.Linear(32, 1), nn.Linear(1, 32, False)))
+    result = run(model, blobs(512, 512), RankMonitor, max_epochs=1)
+    assert "rank of only 1.0" in result.find("info", "collapse_inconclusive").summary
 
 
 @pytest.mark.parametrize(("num_steps", "severity"), [(2, "info"), (20, "warning")])

@@ -150,7 +150,7 @@ def test_a_step_with_too_few_gradients_is_not_tested(tmp_path, caplog):
     first, last = lines_of(caplog)
     assert "nothing can be measured, because a step has 19 gradients" in first
     assert "the tests need 20" in first
-    assert last.startswith("GaussianityMonitor: nothing was measured, because a step has")
+    assert "was idle, because a step has" in last
 
 
 # What is said
@@ -175,7 +175,7 @@ def test_the_verdict_comes_with_its_reason(tmp_path, caplog, law, words):
     first, last = lines_of(caplog)
     assert "128 gradients of extra batches, 300 coordinates, 50 random" in first
     assert last.startswith(
-        f"GaussianityMonitor: gradient noise is {words} (step 1, batch size 1): "
+        f"GaussianityMonitor: gradient noise is {words}. At step 1, batch size 1, "
     )
     values = {name: series[-1] for name, series in monitor.history.values.items()}
     for what, prefix in (("random directions", ""), ("coordinates", "coordinate_")):
@@ -204,7 +204,10 @@ def test_no_noise_is_no_verdict(tmp_path, caplog):
     with caplog.at_level(logging.INFO, "lightning.pytorch.utilities.rank_zero"):
         run = trainer(tmp_path, callbacks=[monitor], max_steps=1, max_epochs=-1)
         run.fit(Flat(6), DataLoader(TensorDataset(normal(10, 6)), batch_size=2))
-    assert "there is no gradient noise to test (step 1, batch size 2)." in lines_of(caplog)[1]
+    assert (
+        "there is no gradient noise to test. It was tested at step 1, batch size 2."
+        in lines_of(caplog)[1]
+    )
     assert not (tmp_path / "gaussianity.png").exists()
     assert math.isnan(run.callback_metrics["gaussianity/p_value"])
 
@@ -243,7 +246,9 @@ def test_what_stands_in_the_way_is_said(tmp_path, caplog):
         trainer(tmp_path, callbacks=[watch()], max_epochs=1).fit(TwoOptimizers(SGD), batches())
     lines = lines_of(caplog)
     assert "nothing can be measured, because manual optimization requires `loss_fn`" in lines[0]
-    assert lines[1] == lines[0].replace("can be measured", "was measured")
+    assert lines[1] == lines[0].replace(
+        "can be measured", "was measured; see the warning. The monitor was idle"
+    )
 
 
 def test_values_go_to_the_logger_without_any_of_the_passes(tmp_path):

@@ -505,7 +505,9 @@ def test_what_stands_in_the_way_is_said(tmp_path, caplog, module, reason):
         trainer(tmp_path, callbacks=callbacks).fit(module(), batches())
     lines = [text for text in caplog.messages if text.startswith("TailIndexMonitor")]
     assert f"nothing can be measured, because {reason}" in lines[0]
-    assert lines[1] == lines[0].replace("can be measured", "was measured")
+    assert lines[1] == lines[0].replace(
+        "can be measured", "was measured; see the warning. The monitor was idle"
+    )
 
 
 def test_accumulation_that_begins_later(tmp_path):

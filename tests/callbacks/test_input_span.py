@@ -279,7 +279,7 @@ def test_manual_optimization_needs_a_loss_function(tmp_path):
     series, (first, last) = fit(tmp_path, Manual())
     assert series == {}
     assert "nothing can be measured, because manual optimization requires `loss_fn`" in first
-    assert "nothing was measured, because manual optimization requires" in last
+    assert "was idle, because manual optimization requires" in last
     series, _ = fit(tmp_path, Manual(), loss_fn=lambda module, batch: module.net(batch[0]).sum())
     assert series["input_span/rank"][0] == RANK
 

@@ -51,7 +51,10 @@ def test_each_monitor_stops_with_one_warning(name, caplog):
         warnings.simplefilter("always")
         found = weights(monitor)
     assert [f"{name} {STOPPED}" in str(x.message) for x in caught].count(True) == 1
-    assert f"{name}: stopped after an internal error: TypeError" in caplog.text
+    assert (
+        f"{name}: stopped after an internal error; see the warning. The error was TypeError"
+        in caplog.text
+    )
     assert_equal(found, weights(), "the weights")
 
 

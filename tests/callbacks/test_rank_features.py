@@ -616,7 +616,7 @@ def test_a_dead_layer_is_found_with_any_batch_size(tmp_path, caplog, size, step)
     finding = f"all units are dead by step {step}, first at the input of net.4.weight"
     (warning,) = (str(each.message) for each in caught if "RankMonitor" in str(each.message))
     assert finding in warning
-    assert f"RankMonitor: {finding}" in caplog.text
+    assert f"RankMonitor: warning: {finding}" in caplog.text
 
 
 def test_a_layer_that_never_lived_is_dead_at_the_end(tmp_path, caplog):

@@ -279,10 +279,8 @@ def test_spikes_are_reported_with_their_steps_and_a_threshold(caplog):
     run = trainer(tail(), steps=80, gradient_clip_val=9.0, plugins=[scaler()])
     with caplog.at_level("INFO"):
         run.fit(Given(50), DataLoader(1.95 * rows, batch_size=None))
-    assert (
-        "spiked at steps 30, 55, to up to 20 times its median. Set `gradient_clip_val=2`"
-        in caplog.text
-    )
+    assert "spiked at steps 30, 55, to up to 20 times its median." in caplog.text
+    assert "Set `gradient_clip_val=2`" in caplog.text
 
 
 def test_an_estimate_far_from_any_tail_index_is_not_logged():
@@ -349,7 +347,7 @@ def test_a_callback_that_watches_a_key_finds_it_after_the_first_epoch():
 def test_divergence_is_reported_instead_of_earlier_findings(caplog):
     with caplog.at_level("INFO"):
         trainer(noise(), tail(), steps=100).fit(Regression(lr=30.0), stream())
-    assert caplog.text.count("Monitor: training diverged.") == 2
+    assert caplog.text.count("Monitor: warning: training diverged.") == 2
 
 
 def test_a_window_that_precedes_a_divergence_gives_no_index(caplog):
@@ -358,7 +356,7 @@ def test_a_window_that_precedes_a_divergence_gives_no_index(caplog):
     with caplog.at_level("INFO"):
         trainer(monitor := tail(), steps=40).fit(Given(50), DataLoader(rows, batch_size=None))
     assert monitor.times[-1] == 24
-    assert "TailIndexMonitor: training diverged." in caplog.text
+    assert "TailIndexMonitor: warning: training diverged." in caplog.text
 
 
 def test_compiled_code_gets_no_new_graph():

@@ -245,7 +245,7 @@ def test_statistics_that_training_does_not_update_are_kept(tmp_path):
 
 @pytest.mark.parametrize(
     ("kind", "lr", "said"),
-    [("tail", torch.inf, "not finite: training diverged"), ("ema", 0.1, "99% of it the first one")],
+    [("tail", torch.inf, "warning: training diverged"), ("ema", 0.1, "99% of it the first one")],
 )
 def test_the_closing_message_names_a_useless_average(tmp_path, caplog, kind, lr, said):
     module = NormalizedRegression(partial(torch.optim.SGD, lr=lr))

@@ -267,7 +267,9 @@ def test_what_stands_in_the_way_is_said(tmp_path, caplog):
         trainer(tmp_path, callbacks=[watch()], max_epochs=1).fit(TwoOptimizers(SGD), batches())
     lines = [text for text in caplog.messages if text.startswith("TailIndexMonitor")]
     assert "nothing can be measured, because manual optimization requires `loss_fn`" in lines[0]
-    assert lines[1] == lines[0].replace("can be measured", "was measured")
+    assert lines[1] == lines[0].replace(
+        "can be measured", "was measured; see the warning. The monitor was idle"
+    )
 
 
 def test_extra_passes_repeat_the_batches_of_two_loaders(tmp_path):
@@ -382,7 +384,7 @@ def test_lines_and_figure(tmp_path, caplog):
     assert "64 gradients of extra batches, 49 coordinates, every 7 steps" in first
     alpha = monitor.values["coordinate"][-1]
     assert f": α = {alpha:.2f} ± " in last
-    assert " at step 7 (Gaussian: 2, Cauchy: 1)." in last
+    assert "(Gaussian: 2, Cauchy: 1). It was measured at step 7." in last
     assert (tmp_path / "tail_index.png").stat().st_size > 10_000
     assert len(monitor.plot().axes) == 2
     assert monitor.times == [0, 7]

@@ -19,7 +19,8 @@ from support.training import Regression
 import lightning_sgd
 from lightning_sgd._planning import round_costs
 from lightning_sgd._planning.plans import Training, choose_plan, measured_inputs, with_rounds
-from lightning_sgd._run._message import terminal_lines
+from lightning_sgd._run._message import closing_lines
+from lightning_sgd._run.finding import full_text
 from lightning_sgd.callbacks.communication_monitor.advice import _after_ddp
 from lightning_sgd.cli.plan_text import to_yaml
 from lightning_sgd.strategies._core.payload import Payload
@@ -474,7 +475,8 @@ def test_buffers_and_sparse_gradients_by_hand():
 )
 def test_the_advice_follows_the_buffers_and_gradients(measured, said):
     plan, ddp = plans_of(**measured)
-    assert re.search(said, _after_ddp(plan, StepTimes(ddp.step, ddp.choice.waiting, 0.1, 0)))
+    finding = _after_ddp(plan, StepTimes(ddp.step, ddp.choice.waiting, 0.1, 0))
+    assert re.search(said, full_text([finding]))
 
 
 @pytest.mark.parametrize(
@@ -491,7 +493,7 @@ def test_the_advice_follows_the_buffers_and_gradients(measured, said):
 def test_the_advice_says_for_what_its_range_of_losses_holds(nodes, rounds, said):
     plan = with_rounds(plans_of(ranks=nodes, nodes=nodes)[1], *rounds)
     times = StepTimes(9.876, 9, 0.1, 0)
-    finding, _ = terminal_lines("CommunicationMonitor", f"{times}." + _after_ddp(plan, times))
+    _, finding, _ = closing_lines("CommunicationMonitor", [_after_ddp(plan, times)])
     assert finding.endswith(f"{said}), try:")
 
 
@@ -499,5 +501,7 @@ def test_the_advice_says_for_what_its_range_of_losses_holds(nodes, rounds, said)
 def test_the_advice_removes_sync_batchnorm(layer):
     plan, ddp = plans_of(**Payload(layer(3)).describe(1))
     is_synced = layer is torch.nn.SyncBatchNorm
-    assert ("remove `sync_batchnorm`" in _after_ddp(plan, StepTimes(1, 0.9, 0.1, 0))) == is_synced
+    assert (
+        "remove `sync_batchnorm`" in _after_ddp(plan, StepTimes(1, 0.9, 0.1, 0)).action
+    ) == is_synced
     assert ("sync_batchnorm: false" in to_yaml(plan, ddp)) == is_synced

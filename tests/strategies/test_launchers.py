@@ -140,4 +140,6 @@ def test_spawned_processes(make, plugin, is_full_matrix, tmp_path):
     run = Run(tmp_path, make(start_method="spawn" if is_spawned else "forkserver"))
     assert spread([record["final"] for record in run.ranks]) == 0.0
     forked = Run(tmp_path / "forked", make())
+    for each in (run, forked):
+        assert "traffic" in [finding.code for finding in each.trainer.strategy.findings]
     torch.testing.assert_close(run.ranks[0]["final"], forked.ranks[0]["final"], rtol=0, atol=0)

@@ -17,13 +17,18 @@ from lightning_sgd import (
     NovoGrad,
     OverlapLocalSGDStrategy,
 )
-from lightning_sgd._run._message import terminal_lines
+from lightning_sgd._run._message import advice_lines
+from lightning_sgd._run.finding import capitalized, full_text
 
 DELAYED = partial(OverlapLocalSGDStrategy, outer_optimizer="delayed_average")
 SHORTENED = "so a learning rate tuned for DDP acts as a smaller one"
 
 
-def advice(strategy, *makers, devices=2):
+def advice(*args, **kwargs):
+    return capitalized(full_text(findings(*args, **kwargs)))
+
+
+def findings(strategy, *makers, devices=2):
     strategy = strategy() if callable(strategy) else strategy
     built = Trainer(strategy=strategy, accelerator="cpu", devices=devices, logger=False).strategy
     built.optimizers = [make([torch.nn.Parameter(torch.ones(3, 5))]) for make in makers]
@@ -135,9 +140,10 @@ def test_optimizers_are_judged_without_running_the_users_code(makers, expected):
         assert re.search(expected, advice("gossip_pga", *makers))
 
 
-def test_the_advice_is_printed_whole_below_a_start_message_that_is_cut():
+def test_the_advice_is_printed_whole_below_the_start_message():
     said = advice("overlap_local_sgd", optim.Adam)
-    start, *lines = terminal_lines("S", "word " * 40 + "end." + said, is_start=True)
-    assert start.endswith("word...")
+    (finding,) = findings("overlap_local_sgd", optim.Adam)
+    assert (finding.severity, finding.code) == ("info", "shortened_steps")
+    lines = advice_lines(finding)
     assert " ".join(lines).split() == said.split()
     assert all(line.startswith("  ") and len(line) <= 118 for line in lines)

@@ -21,6 +21,7 @@ from lightning.pytorch import Callback
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 
 from lightning_sgd._run.preflight import HEADING
+from lightning_sgd._run.reporter import Reporter
 from support import terminal
 from support.callback_training import (
     NUM_BATCHES,
@@ -257,10 +258,14 @@ def check_two_ranks(subject, folder, timeout=HANG_SECONDS):
 
 
 def check_two_instances(subject, folder):
-    """Both have a place of their own in the checkpoint."""
+    """Both have a place of their own in the checkpoint, and their own findings."""
     pair = [subject.make(), subject.make(**subject.other_settings)]
     training = Training(folder, *pair).run()
     states = [callback.state_dict() for callback in pair]
+    if isinstance(pair[0], Reporter):
+        assert all(callback.findings for callback in pair)
+        name = f"{type(pair[1]).__name__}_2: "
+        assert any(text.startswith(name) for _, text in training.record.lines)
     if subject.observes:
         assert_same_trace(training.record.trace, plain().record.trace)
     if any(states):

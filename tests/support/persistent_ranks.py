@@ -118,7 +118,10 @@ class Reply:
 
 def dumps(value):
     """Pickle closures too, and keep tensors that share a storage together."""
-    torch.save(value, buffer := io.BytesIO(), pickle_module=cloudpickle, pickle_protocol=5)
+    with pytest.MonkeyPatch.context() as patch:
+        # As after a fork, and unlike a copy, a plug-in reports its findings to the original.
+        patch.setattr("lightning_sgd._run.reporter.get_spawning_popen", object)
+        torch.save(value, buffer := io.BytesIO(), pickle_module=cloudpickle, pickle_protocol=5)
     return buffer.getvalue()
 
 

@@ -110,9 +110,9 @@ def test_random_binary_labels_are_assumed_without_a_warning(tmp_path):
             return super().loss(logits[:, :2], (y + torch.randint(2, y.shape)) % 2)
 
     fit(tmp_path, callback := quiet(), Pairs())
-    assert "meant to vary" in callback.run.conclusion()
+    assert "meant to vary" in callback.findings[0].details
     fit(tmp_path, callback := quiet())
-    assert "meant to vary" not in callback.run.conclusion()
+    assert "meant to vary" not in callback.findings[0].details
 
 
 def test_a_failing_hook_leaves_no_mode_active(tmp_path):

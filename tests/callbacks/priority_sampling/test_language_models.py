@@ -75,7 +75,7 @@ def test_hardness_is_reported_per_token_whatever_the_score(tmp_path, caplog):
     assert [int(entry.split()[0]) for entry in named] == module.losses_one_by_one().argsort(
         descending=True
     ).tolist()
-    assert "set `score` to `loss_per_token`" in named[-1]
+    assert "Set `score` to `loss_per_token`" in named[-1]
 
 
 def test_packed_rows_without_boundaries_are_rejected(tmp_path):

@@ -36,10 +36,11 @@ def test_the_last_line_names_what_is_hardest(tmp_path, caplog):
     table = callback.run.sampler.table
     hardest = table.scores.argsort(descending=True)[:10].tolist()
     assert f"{2 * BATCHES} of {3 * BATCHES} batches drawn by priority" in line
-    named = line.split("hardest samples ")[1].split(", ")
+    named = callback.findings[0].details.split("Hardest samples: ")[1].split(", ")
     assert [int(entry.split()[0]) for entry in named] == hardest
+    assert callback.findings[0].values["indices"] == hardest
     means = [table.scores[torch.arange(c, N, C)].mean().item() for c in range(C)]
-    assert f"hardest classes {int(np.argmax(means))} (" in line
+    assert f"Hardest classes: {int(np.argmax(means))} (" in line
 
 
 @pytest.mark.parametrize("accumulate", [1, 2])

@@ -83,4 +83,4 @@ def test_losses_that_are_not_finite_are_survived_and_named(tmp_path):
 def test_labels_are_not_blamed_after_divergence(tmp_path):
     callback = quiet()
     fit(tmp_path, callback, Linear(lr=math.inf))
-    assert callback.run.conclusion().endswith("try a lower learning rate.")
+    assert [(each.severity, each.code) for each in callback.findings] == [("warning", "diverged")]

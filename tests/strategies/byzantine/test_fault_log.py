@@ -201,7 +201,8 @@ def test_another_host_does_not_inherit_the_faults():
             first.note(rule.report, optimizer, ())
     second.evidence = first.evidence
     assert first.suspects() == {2: "non-finite in 4 steps, first in step 0"}
-    assert (second.suspects(), second.conclusion()) == ({}, "")
+    assert [(x.code, x.values) for x in first.findings()] == [("faulty_workers", {"workers": [2]})]
+    assert (second.suspects(), second.findings()) == ({}, [])
 
 
 @pytest.mark.parametrize(
