@@ -420,7 +420,7 @@ def judge_batch_size(scale: NoiseScale, batch_size: int, rule: _Rule, found: str
         return _inconclusive(f"too uncertain to recommend a batch size: {found}.")
     other, critical = advised
     if other == batch_size:
-        summary = f"the batch size of {batch_size} fits the gradient noise: {found}."
+        summary = f"the batch size of {batch_size} is fine: {found}."
         return Finding(severity="ok", code="batch_size_fits", summary=summary, details=_MEANING)
 
     is_larger = other > batch_size

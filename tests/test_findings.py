@@ -71,9 +71,10 @@ def test_findings_are_those_of_the_last_fit(tmp_path, make):
     unused = copy.deepcopy(callback)
     run = fit(tmp_path, callback)
     findings = callback.findings
+    assert pickle.loads(pickle.dumps(callback)).findings == findings
     run.lightning_module.validation_step = lambda *_: None
     run.validate(run.lightning_module, batches(), verbose=False)
-    assert callback.findings == pickle.loads(pickle.dumps(callback)).findings == findings != ()
+    assert callback.findings == findings != ()
     assert unused.findings == ()
     with pytest.raises(ZeroDivisionError):
         fit(tmp_path / "again", LambdaCallback(on_train_start=lambda *_: 1 / 0), callback)
@@ -203,6 +204,7 @@ def test_the_guide_lists_every_code():
     assert set(re.findall(r'\bcode ?==? ?"(\w+)"', source)) | {"custom"} == listed
 
 
+@pytest.mark.filterwarnings("ignore::UserWarning")
 def test_the_script_of_the_guide_fails_on_a_warning(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("lightning_sgd.callbacks._monitoring.figures._rendered", lambda *_: b"")

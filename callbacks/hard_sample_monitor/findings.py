@@ -89,8 +89,8 @@ def _judge_ranking(trainer: Trainer, table: SampleTable) -> list[Finding]:
     )
     hard = hard_classes(table.scores, table.labels)
     if group_stands_out(table.scores, table.labels, hard):
-        cause = "wrong labels" if table.labels.max() >= 0 else "wrong labels or a rare class"
-        summary = f"{cause} are likely: a group of samples stands out."
+        unlabeled = ", as a rare class would too" if table.labels.max() < 0 else ""
+        summary = f"some labels may be wrong: a group of samples stands out{unlabeled}."
         hardest = replace(hardest, severity="warning", code="wrong_labels", summary=summary)
     if not hard:
         return [hardest]

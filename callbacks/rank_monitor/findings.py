@@ -50,16 +50,13 @@ def rule_out_collapse(
     latest: Mapping[str, Features], step: int, end: int, module: nn.Module
 ) -> Finding:
     """Say whether the features at ``step``, which show no collapse, could have; training ended at ``end``."""
-    varying = [
-        each
-        for each in latest.values()
-        if each.origin != DATA and each.feature_variation >= COLLAPSED and each.dead_fraction < 1
-    ]
+    hidden = [each for each in latest.values() if each.origin != DATA]
+    varying = list(filter(_varies, hidden))
     if not varying:
         summary = "no verdict on a collapse, because no hidden features could be judged."
         return Finding(severity="info", code="collapse_inconclusive", summary=summary)
     verdict = f"no collapse found by step {step}" if step < end else "no collapse found"
-    if limit := _limit_of_check(varying, step, module):
+    if limit := _limit_of_check(hidden, step, module):
         summary = f"{verdict}, but {limit}."
         return Finding(severity="info", code="collapse_inconclusive", summary=summary)
     layers = "1 layer" if len(varying) == 1 else f"{len(varying):,} layers"
@@ -79,15 +76,21 @@ def with_trend(finding: Finding, history: RankHistory, names: Sequence[str]) -> 
     return with_details(finding, f"By matrix: {describe_largest_fall(series, names)}.")
 
 
-def _limit_of_check(varying: Sequence[Features], step: int, module: nn.Module) -> str:
-    """Return why features that vary do not rule out a collapse; empty if they do."""
+def _varies(features: Features) -> bool:
+    return features.feature_variation >= COLLAPSED and features.dead_fraction < 1
+
+
+def _limit_of_check(hidden: Sequence[Features], step: int, module: nn.Module) -> str:
+    """Return why features, of which some vary, do not rule out a collapse; empty if they do."""
     if step < MIN_STEPS:
         return f"it takes {MIN_STEPS} steps to rule one out"
-    if (rank := min(each.feature_rank for each in varying)) < LOW_RANK:
+    last = max(hidden, key=lambda each: each.order)
+    if not _varies(last):
+        return "the input of the last layer was not seen to vary"
+    if (rank := min(each.feature_rank for each in filter(_varies, hidden))) < LOW_RANK:
         return f"some features have a rank of only {rank:.1f}; compare with a healthy run"
     if _has_dropout(module):
         return "dropout can hide one"
-    last = max(varying, key=lambda each: each.order)
     if last.rows_per_sample <= 1:
         return ""
     return "variation within a sample, as between tokens or pixels, can hide one"

@@ -537,6 +537,12 @@ def test_tokens_that_differ_do_not_rule_out_a_collapse(run):
     assert "tokens" in result.find("info", "collapse_inconclusive").summary
 
 
+def test_a_last_input_that_was_always_constant_is_not_ok(run):
+    model = Model(width=8, middle=lambda: nn.Sequential(nn.Linear(32, 32), nn.Threshold(1e9, 1.0)))
+    result = run(model, blobs(512, 512), RankMonitor, max_epochs=1)
+    assert "last layer" in result.find("info", "collapse_inconclusive").summary
+
+
 def test_features_of_rank_one_are_not_ok(run):
     model = Model(width=8, middle=lambda: nn.Sequential(nn.Linear(32, 1), nn.Linear(1, 32, False)))
     result = run(model, blobs(512, 512), RankMonitor, max_epochs=1)

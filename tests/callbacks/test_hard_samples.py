@@ -465,7 +465,7 @@ def test_the_message_names_the_figure(tmp_path, caplog):
         (0, 1, "the run is too short"),
         (30, 2, "the run is too short"),
         (0, 3, "no gap"),
-        (30, 3, "warning: wrong labels"),
+        (30, 3, "warning: some labels"),
     ],
 )
 def test_labels_are_questioned_only_if_some_stand_out(
@@ -480,7 +480,7 @@ def test_labels_are_questioned_only_if_some_stand_out(
     assert len(said.replace(str(tmp_path / "hard_samples.csv"), "")) <= 2 * 120
     named = re.search(r"first at indices (\d+), (\d+), (\d+)\.", said)
     assert bool(named) == (num_epochs == 3)
-    assert ("stands out" in said) == ("are likely" in said) == bool(named and wrong)
+    assert ("stands out" in said) == ("may be wrong" in said) == bool(named and wrong)
     assert not (named and wrong) or set(map(int, named.groups())) <= set(wrong)
 
 

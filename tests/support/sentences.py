@@ -19,7 +19,9 @@ from lightning_sgd import LpAttack, SignFlip
 from support.waiting import HANG_TIMEOUT
 
 NUMBER = r"([-+\d.e]+)"
-NOTHING_TO_SAY = re.compile(r"too few|[Nn]o |nothing|before the first")
+NOTHING_TO_SAY = re.compile(
+    r"too few|[Nn]o (?!collapse|weight matrix|verdict|hidden|gap)|nothing|before the first"
+)
 
 
 class Log:
