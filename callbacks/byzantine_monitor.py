@@ -15,13 +15,7 @@ from torch import Tensor
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
 from lightning_sgd._run._message import detail
-from lightning_sgd._run.finding import (
-    Finding,
-    capitalized,
-    sentences,
-    with_advice,
-    with_caveat,
-)
+from lightning_sgd._run.finding import Finding, capitalized, sentences, with_caveat
 from lightning_sgd._run.protocols import Faults, ReportsAggregation, StepReport
 from lightning_sgd._system.terminal import printable
 from lightning_sgd._tensors._rendezvous import meet
@@ -296,7 +290,7 @@ class ByzantineMonitor(Monitor):
             summary = "the workers cannot be judged."
             finding = Finding(severity="info", code="workers_inconclusive", summary=summary)
             if self.tally.num_measured:
-                return with_advice(finding, self.too_few(trainer, num_compared, enough))
+                return self._with_too_few(finding, trainer, num_compared, enough)
             why = f"It could compare {num_compared} of the steps, too few to show a difference."
             return with_caveat(finding, why)
         summary = f"no worker stands out in the {num_compared} steps compared"

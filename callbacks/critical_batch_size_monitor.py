@@ -13,11 +13,7 @@ from torch.optim import SGD, Adam, AdamW
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
-from lightning_sgd._run.finding import (
-    Finding,
-    sentences,
-    with_advice,
-)
+from lightning_sgd._run.finding import Finding, sentences, with_advice
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd._tensors.samples import has_plain_batches, loader_batch_size

@@ -9,10 +9,7 @@ from typing import ClassVar
 from lightning.pytorch import LightningModule, Trainer
 
 from lightning_sgd._inputs.arguments import check_arguments
-from lightning_sgd._run.finding import (
-    Finding,
-    result,
-)
+from lightning_sgd._run.finding import Finding, result
 from lightning_sgd.callbacks._monitoring.messages import not_measured
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.optimizers.ml_bfgs.block import CurvatureStats

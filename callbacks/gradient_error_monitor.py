@@ -15,12 +15,8 @@ from lightning_sgd._inputs._errors import foreign_code
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, warn_outside_intended_use
 from lightning_sgd._run._message import detail
-from lightning_sgd._run.finding import (
-    Finding,
-    result,
-    with_advice,
-    with_caveat,
-)
+from lightning_sgd._run.finding import Finding, result, with_caveat
+from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._run.protocols import GivesVotes, refuse_cut_gradients
 from lightning_sgd._tensors.distributed import reduce_mean
 from lightning_sgd._tensors.shards import full_tensor, refuse_flattened_model
@@ -209,21 +205,22 @@ class GradientErrorMonitor(Monitor):
         overflows = (
             f" {self.num_overflows} gradients were not finite." if self.num_overflows else ""
         )
-        few = "" if len(self.grad_sq) == self.window else self.too_few(trainer, len(self.grad_sq))
+        num = len(self.grad_sq)
         if model is None:
             finding = not_measured(f"no gradient was measured.{overflows}")
-            return [finding if overflows else with_advice(finding, few)]
+            return [finding if overflows else self._with_too_few(finding, trainer, num)]
         kinds = zip(("a relative", "an absolute"), model, strict=True)
         errors = [f"{kind} error of {error:.4g}" for kind, error in kinds if error]
-        num = len(self.grad_sq)
         gradients = f"last {num} gradients" if num > 1 else "only gradient"
         found = (
             f"{self._name} leaves {' and '.join(errors) or 'no error'} on the {gradients} measured"
         )
         details = f"The last one has cosine {self.last_cosine:.6f} with its compressed form."
         finding = result(f"{found}.{overflows}", details=details)
-        if self.problem is None or few:
-            return [with_advice(finding, few)]
+        if num < min(self.window, ENOUGH_LOOKS):
+            return [self._with_too_few(finding, trainer, num)]
+        if self.problem is None:
+            return [finding]
         floor = biased_sgd_floor(self.problem, *model)
         bound = f"Plain SGD is guaranteed to come within a squared distance of {floor:.4g}."
         return [with_caveat(finding, bound)]

@@ -13,11 +13,7 @@ from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
-from lightning_sgd._run.finding import (
-    Finding,
-    with_advice,
-    with_details,
-)
+from lightning_sgd._run.finding import Finding, with_advice, with_details
 from lightning_sgd._tensors.distributed import gather_texts
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector
 from lightning_sgd.callbacks._monitoring.gradient_monitor import has_diverged

@@ -16,12 +16,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import Words, expect, expect_one_of, expect_whole
 from lightning_sgd._run._message import detail
-from lightning_sgd._run.finding import (
-    Finding,
-    result,
-    with_advice,
-    with_details,
-)
+from lightning_sgd._run.finding import Finding, result, with_details
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors._rendezvous import collective
 from lightning_sgd._tensors.batches import find_continuous_inputs, value_at
@@ -274,7 +269,7 @@ class TitrationMonitor(Monitor):
         """Return the top class under strong noise, and the model's sensitivity to noise."""
         if (curve := self.curve) is None:
             finding = not_measured("no response to noise was measured.")
-            return [with_advice(finding, self.too_few(trainer, 0))]
+            return [self._with_too_few(finding, trainer, 0)]
         step = self.history.times[-1]
         sensitive = f"Noise sensitivity: mean score {curve.area:.3f}, the fraction of confidently changed predictions."
         if math.isnan(curve.area):

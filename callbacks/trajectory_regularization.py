@@ -18,9 +18,7 @@ from lightning_sgd._inputs.validation import expect, is_finite_at_least
 from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._run._message import detail
-from lightning_sgd._run.finding import (
-    result,
-)
+from lightning_sgd._run.finding import result
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.protocols import refuse_cut_gradients
 from lightning_sgd._run.reporter import FindingStore, Reporter, report_findings

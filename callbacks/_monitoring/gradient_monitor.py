@@ -19,6 +19,7 @@ from lightning_sgd._run.finding import (
     with_caveat,
     with_details,
 )
+from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._run.reporter import has_override
 from lightning_sgd._tensors.shards import full_tensor, refuse_sharded_model
 from lightning_sgd.callbacks._monitoring.extra_batches import can_draw
@@ -176,7 +177,7 @@ class GradientMonitor(Monitor):
             # After a measurement without a result, more would not help.
             if lost or self.schedule.begin is not None:
                 return [finding]
-            return [with_advice(finding, self._advise_more_measurements(trainer))]
+            return [self._advise_more_measurements(finding, trainer)]
 
         if has_override(self, "describe_findings"):
             finding, *others = self._call_override(self.describe_findings)
@@ -191,13 +192,14 @@ class GradientMonitor(Monitor):
             )
             finding = with_caveat(finding, f"Last measured at step {self.times[-1]}.")
             finding = with_details(finding, stale)
-        return [with_advice(finding, self._advise_more_measurements(trainer)), *others]
+        return [self._advise_more_measurements(finding, trainer), *others]
 
-    def _advise_more_measurements(self, trainer: Trainer) -> str:
-        few = self.too_few(trainer, len(self.history.times))
-        if few and self._keeps_batches(trainer):  # a shorter interval would not help
-            return f"A measurement takes {self.min_gradients} or more batches of a stream; train for longer."
-        return few
+    def _advise_more_measurements(self, finding: Finding, trainer: Trainer) -> Finding:
+        num = len(self.history.times)
+        if num < ENOUGH_LOOKS and self._keeps_batches(trainer):  # a shorter interval would not help
+            needs = f"{self.min_gradients} or more batches of a stream"
+            return with_advice(finding, f"A measurement takes {needs}; train for longer.")
+        return self._with_too_few(finding, trainer, num)
 
     def publish(self, trainer: Trainer) -> str:
         """Publish the figure, if there is something to draw."""

@@ -10,9 +10,7 @@ from typing import Any
 from lightning.pytorch import Callback, Trainer
 
 from lightning_sgd._lightning.bases import TrainerCallback
-from lightning_sgd._run.finding import (
-    Finding,
-)
+from lightning_sgd._run.finding import Finding
 from lightning_sgd._run.observer import observe
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.reporter import FindingStore, Reporter, report_findings

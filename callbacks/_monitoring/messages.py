@@ -8,9 +8,7 @@ from typing import NamedTuple, TypeVar
 
 from lightning.pytorch.utilities import rank_zero_info
 
-from lightning_sgd._run.finding import (
-    Finding,
-)
+from lightning_sgd._run.finding import Finding
 from lightning_sgd.callbacks._monitoring.look_schedule import LookSchedule
 
 T = TypeVar("T")

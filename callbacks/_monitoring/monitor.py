@@ -26,6 +26,9 @@ from lightning_sgd._run.finding import (
     CUSTOM,
     Finding,
     full_text,
+    with_advice,
+    with_caveat,
+    with_details,
 )
 from lightning_sgd._run.length import num_training_steps
 from lightning_sgd._run.log import keep_metrics, log_metrics, logger_names
@@ -366,24 +369,43 @@ class Monitor(GuardedCallback):
             return ""
         steps = self._num_steps_watched(trainer)
         looks = f"One measurement{at} is" if num_looks == 1 else f"{num_looks} measurements{at} are"
+        short = f"{looks} too few to show a trend" if num_looks else f"There was no measurement{at}"
+        reason, settings = self._why_too_few(trainer, enough)
+        remedy = f"; set {settings}" if settings else ""
+        return f" {short}: the run had {steps} step{'' if steps == 1 else 's'}{reason}{remedy}."
+
+    def _with_too_few(
+        self, finding: Finding, trainer: Trainer, num_looks: int, enough: int = ENOUGH_LOOKS
+    ) -> Finding:
+        """Add :meth:`too_few` to a finding, and make its remedy the action if there is no other."""
+        few = self.too_few(trainer, num_looks, enough)
+        if finding.action or not few:
+            return with_details(finding, few)
+        reason, settings = self._why_too_few(trainer, enough)
+        if not (reason or settings):
+            return with_caveat(finding, few)
+        remedy = f"set {settings}" if settings else "train for longer"
+        return with_advice(with_details(finding, few), f"For more measurements, {remedy}.")
+
+    def _why_too_few(self, trainer: Trainer, enough: int) -> tuple[str, str]:
+        """Return words that follow the length of the run, and the settings that give enough measurements, if any."""
+        steps = self._num_steps_watched(trainer)
+        if steps < enough:
+            return "", ""
+        reason = ""
+        settings = []
         # An interval in epochs may be longer than the run, too.
         done = steps if self.unit == "step" else self._count(trainer)
-        short = f"{looks} too few to show a trend" if num_looks else f"There was no measurement{at}"
-        said = f" {short}: the run had {steps} step{'' if steps == 1 else 's'}"
-        if steps < enough:
-            return f"{said}."
-        remedies = []
         if self.schedule.every * enough > done and not self._is_short(trainer):
-            said += f", with a measurement {self._describe_interval(trainer)}"
-            remedies.append(f"`every_n_steps` to {steps // enough}")
+            reason = f", with a measurement {self._describe_interval(trainer)}"
+            settings.append(f"`every_n_steps` to {steps // enough}")
         share = self.schedule.share_for(enough, self._seconds_before)
         if share is not None:
             if share > 1:
-                return f"{said}, which took less time than {enough} measurements."
+                return f"{reason}, which took less time than {enough} measurements", ""
             unit = 10.0 ** math.floor(math.log10(share))
-            remedies.append(f"`max_overhead` to {math.ceil(share / unit) * unit:g}")
-        remedy = f"; set {' and '.join(remedies)}." if remedies else "."
-        return f"{said}{remedy}"
+            settings.append(f"`max_overhead` to {math.ceil(share / unit) * unit:g}")
+        return reason, " and ".join(settings)
 
     def _conclude(self, trainer: Trainer, pl_module: LightningModule) -> tuple[list[Finding], str]:
         """Save the figure or table, and return the findings and the sentence that says where it is."""

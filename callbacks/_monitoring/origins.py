@@ -14,11 +14,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, Subset
 
 from lightning_sgd._lightning.patches import Patches
-from lightning_sgd._run.finding import (
-    Finding,
-    with_caveat,
-    with_details,
-)
+from lightning_sgd._run.finding import Finding, with_caveat, with_details
 from lightning_sgd._run.log import reporting
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd.callbacks._monitoring.module_state import module_state_kept, training_devices

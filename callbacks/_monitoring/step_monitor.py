@@ -15,9 +15,7 @@ from torch.optim import Optimizer
 
 from lightning_sgd._inputs.validation import expect_one_of, warn_no_effect
 from lightning_sgd._lightning.loops import is_accumulating
-from lightning_sgd._run.finding import (
-    Finding,
-)
+from lightning_sgd._run.finding import Finding
 from lightning_sgd._run.instances import numbered_key
 from lightning_sgd._run.length import num_training_steps
 from lightning_sgd._tensors.distributed import reduce_max

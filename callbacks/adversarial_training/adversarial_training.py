@@ -18,11 +18,7 @@ from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._run._message import detail
-from lightning_sgd._run.finding import (
-    Finding,
-    result,
-    with_advice,
-)
+from lightning_sgd._run.finding import Finding, result, with_advice
 from lightning_sgd._run.log import logger_names
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.reporter import FindingStore, Reporter, report_findings

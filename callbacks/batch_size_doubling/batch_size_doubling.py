@@ -23,9 +23,7 @@ from lightning_sgd._inputs.validation import (
 from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._run._message import detail
-from lightning_sgd._run.finding import (
-    result,
-)
+from lightning_sgd._run.finding import result
 from lightning_sgd._run.length import count_steps
 from lightning_sgd._run.log import log_metrics
 from lightning_sgd._run.preflight import preflight

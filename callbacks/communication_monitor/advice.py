@@ -19,11 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from lightning_sgd._planning.plans import Plan, Training, choose_plan, measured_inputs
 from lightning_sgd._planning.round_costs import MAX_REPLICAS, loss_range
-from lightning_sgd._run.finding import (
-    Finding,
-    with_caveat,
-    with_details,
-)
+from lightning_sgd._run.finding import Finding, with_caveat, with_details
 from lightning_sgd._run.log import record_measurements
 from lightning_sgd._tensors._rendezvous import collective
 from lightning_sgd._tensors.distributed import gather_numbers, reduce_max

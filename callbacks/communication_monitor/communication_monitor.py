@@ -17,11 +17,7 @@ from lightning_sgd._compat.aliases import under_old_keys
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
 from lightning_sgd._run._message import detail
-from lightning_sgd._run.finding import (
-    Finding,
-    with_advice,
-    with_details,
-)
+from lightning_sgd._run.finding import Finding, with_advice, with_details
 from lightning_sgd._run.log import log_folder, reporting, save_file
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._system.terminal import printable

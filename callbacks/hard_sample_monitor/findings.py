@@ -9,9 +9,7 @@ import numpy as np
 from lightning.pytorch import Trainer
 
 from lightning_sgd._capture.row_values import as_array
-from lightning_sgd._run.finding import (
-    Finding,
-)
+from lightning_sgd._run.finding import Finding
 from lightning_sgd._run.log import reporting
 from lightning_sgd._tensors.batches import leaves
 from lightning_sgd.callbacks._monitoring.origins import Samples, describe_classes, loading

@@ -15,11 +15,7 @@ from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import warn_at_user_line, warn_no_effect
 from lightning_sgd._lightning.signals import is_requeueing
 from lightning_sgd._run._message import detail
-from lightning_sgd._run.finding import (
-    Finding,
-    with_caveat,
-    with_details,
-)
+from lightning_sgd._run.finding import Finding, with_caveat, with_details
 from lightning_sgd._tensors.batches import map_leaves
 from lightning_sgd._tensors.distributed import gather_numbers
 from lightning_sgd.callbacks._monitoring.messages import idle_finding

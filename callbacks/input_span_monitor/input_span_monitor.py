@@ -21,12 +21,7 @@ from torch.utils.data import DataLoader
 from lightning_sgd._inputs._errors import deliberate
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, warn_outside_intended_use
-from lightning_sgd._run.finding import (
-    Finding,
-    result,
-    with_advice,
-    with_details,
-)
+from lightning_sgd._run.finding import Finding, result
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors.batches import clone_batch
 from lightning_sgd._tensors.distributed import reduce_max, reduce_sum
@@ -244,21 +239,22 @@ class InputSpanMonitor(Monitor):
 
     def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Describe the layer with the largest orthogonal component, and how that component changed."""
-        few = self.too_few(trainer, len(self.looks), enough=2)
         if not self.layers:
             advice = "Raise `max_batches`, or set `max_cost=None`."
             return [not_measured("all layers were skipped.", action=advice)]
+        return [self._with_too_few(self._interpret_spans(), trainer, len(self.looks), enough=2)]
+
+    def _interpret_spans(self) -> Finding:
         if not self.looks:
-            return [with_advice(not_measured("no inputs were measured."), few)]
+            return not_measured("no inputs were measured.")
         first, last = self.looks[0], self.looks[-1]
         ratios = {name: row[2] for name, row in last["layers"].items() if math.isfinite(row[2])}
         if not ratios:
-            return [with_advice(not_measured(f"no input was finite at step {last['step']}."), few)]
+            return not_measured(f"no input was finite at step {last['step']}.")
         name = max(ratios, key=lambda each: ratios[each])
         rank, norm, ratio = last["layers"][name]
         if ratio < NEGLIGIBLE:
-            finding = result(f"the inputs of {_count(len(ratios))} span all directions.")
-            return [with_advice(finding, few)]
+            return result(f"the inputs of {_count(len(ratios))} span all directions.")
         (num_inputs,) = (layer.num_inputs for layer in self._candidates if layer.name == name)
         begin = first["layers"].get(name, [math.nan] * 3)[1]
         has_changed = first is not last and math.isfinite(begin)
@@ -267,13 +263,12 @@ class InputSpanMonitor(Monitor):
             f"The part of the weight orthogonal to them had the norm {before}{norm:.4g} at step {last['step']}, "
             f"{ratio:.1%} of the whole. It does not affect the outputs on these samples."
         )
-        finding = result(
+        return result(
             f"the inputs of {name} span {rank:.0f} of {num_inputs} directions; "
             f"{ratio:.1%} of the weight's norm lies outside.",
             action="Use weight decay to shrink that part.",
             details=details,
         )
-        return [with_details(finding, few)]
 
     def state_dict(self) -> dict[str, Any]:
         """Return the first and the last measurement, and the state of the schedule."""

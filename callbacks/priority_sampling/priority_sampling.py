@@ -21,9 +21,7 @@ from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._lightning.loops import discard_train_dataloader
 from lightning_sgd._lightning.patches import Patches
-from lightning_sgd._run.finding import (
-    result,
-)
+from lightning_sgd._run.finding import result
 from lightning_sgd._run.length import num_training_epochs, num_training_steps, run_progress
 from lightning_sgd._run.log import is_log_due, log_metrics
 from lightning_sgd._run.observer import observe

@@ -10,10 +10,7 @@ from lightning.pytorch import Trainer
 from torch import Tensor
 
 from lightning_sgd._capture.batch_rows import UNKNOWN
-from lightning_sgd._run.finding import (
-    Finding,
-    with_details,
-)
+from lightning_sgd._run.finding import Finding, with_details
 from lightning_sgd.callbacks._monitoring.origins import Samples
 
 if TYPE_CHECKING:

@@ -23,28 +23,17 @@ from lightning_sgd._capture.step_scores import StepScores
 from lightning_sgd._capture.torch_internals import capture_obstacle
 from lightning_sgd._capture.transfer import BatchTransfer
 from lightning_sgd._inputs.validation import warn_at_user_line
-from lightning_sgd._run.finding import (
-    Finding,
-    capitalized,
-    diverged,
-    with_advice,
-)
+from lightning_sgd._run.finding import Finding, capitalized, diverged, with_advice
 from lightning_sgd._tensors.batches import clone_batch
 from lightning_sgd._tensors.devices import to_host
 from lightning_sgd._tensors.distributed import gather_numbers
 from lightning_sgd._tensors.samples import num_samples
-from lightning_sgd.callbacks._monitoring.origins import (
-    assuming_random_labels,
-    describe_classes,
-)
+from lightning_sgd.callbacks._monitoring.origins import assuming_random_labels, describe_classes
 from lightning_sgd.callbacks.priority_sampling.borrowed import side_effect_free_eval
 from lightning_sgd.callbacks.priority_sampling.candidates import check_selectable, take_candidates
 from lightning_sgd.callbacks.priority_sampling.exchange import ScoredBatch, exchange
 from lightning_sgd.callbacks.priority_sampling.fingerprint import Fingerprint
-from lightning_sgd.callbacks.priority_sampling.report import (
-    PriorityHistory,
-    with_hardest,
-)
+from lightning_sgd.callbacks.priority_sampling.report import PriorityHistory, with_hardest
 from lightning_sgd.functional.sampling._score_gap import hard_classes
 from lightning_sgd.functional.sampling.priority_sampling import (
     WeightNorm,

@@ -7,13 +7,7 @@ from collections.abc import Sequence
 from statistics import fmean
 from typing import NamedTuple
 
-from lightning_sgd._run.finding import (
-    Finding,
-    diverged,
-    with_advice,
-    with_caveat,
-    with_details,
-)
+from lightning_sgd._run.finding import Finding, diverged, with_advice, with_caveat, with_details
 from lightning_sgd.callbacks._monitoring.layer_names import shorten_names
 
 MAX_LISTED = 8

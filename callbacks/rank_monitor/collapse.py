@@ -10,9 +10,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from lightning_sgd._run.finding import (
-    Finding,
-)
+from lightning_sgd._run.finding import Finding
 from lightning_sgd.callbacks._monitoring.layer_names import elide
 from lightning_sgd.callbacks.rank_monitor.feature_hooks import DATA, LEARNED, Inputs
 from lightning_sgd.functional.spectra.features import choose_rows, rank_and_variation

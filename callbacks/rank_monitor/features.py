@@ -36,6 +36,7 @@ class FeatureTracker:
     def __init__(self) -> None:
         self.times: list[int] = []
         self.tables: list[Tensor] = []  # of shape (matrices, fields)
+        self._rows_per_sample: dict[str, float] = {}  # the last field, which has no history
         self.window = 2  # batches that give each layer enough rows, even if the last one is short
         self.num_batches = 0  # observed for the next measurement; 0 begins another
         self.seconds = 0.0  # not charged yet
@@ -111,23 +112,25 @@ class FeatureTracker:
         self._restart()
         if has_values := not table[:, Features._fields.index("order")].isnan().all():
             self.times.append(step)
-            self.tables.append(table.cpu())
+            table = table.cpu()
+            self.tables.append(table[:, :-1].clone())
+            self._rows_per_sample = dict(zip(self._names, table[:, -1].tolist(), strict=True))
         return has_values
 
     def latest(self) -> dict[str, Features]:
         """Return the last measurement by matrix; matrices that were unfrozen since then are missing."""
         rows = self.tables[-1].tolist() if self.tables else []
-        return {name: Features(*row) for name, row in zip(self._names, rows, strict=False)}
+        return {
+            name: Features._make([*row, self._rows_per_sample.get(name, math.nan)])
+            for name, row in zip(self._names, rows, strict=False)
+        }
 
     def panels(self, num_matrices: int) -> list[Panel]:
         """Return the history for the heat map."""
         if not self.tables:
             return []
-        # Only the fields that are drawn, since tables of 0.6.0 have fewer of the others.
-        tables = [
-            pad(x[:, :4], (0, 0, 0, num_matrices - len(x)), value=math.nan) for x in self.tables
-        ]
-        rank, variation, dead, max_rank = torch.stack(tables).unbind(-1)
+        tables = [pad(x, (0, 0, 0, num_matrices - len(x)), value=math.nan) for x in self.tables]
+        rank, variation, dead, max_rank, *_ = torch.stack(tables).unbind(-1)
         return [
             Panel("Feature rank", "fraction of max. rank", self.times, rank / max_rank),
             Panel("Variation", "log₁₀", self.times, variation.log10().clamp_min(-8), (-8, 0)),
@@ -137,12 +140,18 @@ class FeatureTracker:
     def state_dict(self) -> dict[str, Any]:
         """Return the history, and the summaries of a measurement in progress, which hold no sample."""
         summaries = {name: asdict(each) for name, each in self._summaries.items()}
-        history = {"times": list(self.times), "tables": list(self.tables)}
-        return history | {"summaries": summaries, "batches": [self.num_batches, self.window]}
+        return {
+            "times": list(self.times),
+            "tables": list(self.tables),
+            "rows_per_sample": dict(self._rows_per_sample),
+            "summaries": summaries,
+            "batches": [self.num_batches, self.window],
+        }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore :meth:`state_dict`, or start anew from an empty one."""
         self.times, self.tables = (list(state_dict.get(key, ())) for key in ("times", "tables"))
+        self._rows_per_sample = dict(state_dict.get("rows_per_sample", {}))
         summaries = state_dict.get("summaries", {}).items()
         self._summaries = defaultdict(Summary, {name: Summary(**x) for name, x in summaries})
         self.num_batches, self.window = state_dict.get("batches", (0, 2))

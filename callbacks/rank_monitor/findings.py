@@ -8,11 +8,7 @@ from itertools import compress
 from torch import nn
 from torch.nn.modules.dropout import _DropoutNd
 
-from lightning_sgd._run.finding import (
-    Finding,
-    with_caveat,
-    with_details,
-)
+from lightning_sgd._run.finding import Finding, with_caveat, with_details
 from lightning_sgd.callbacks._monitoring.layer_names import elide
 from lightning_sgd.callbacks.rank_monitor.collapse import COLLAPSED, PATIENCE, Features
 from lightning_sgd.callbacks.rank_monitor.feature_hooks import DATA

@@ -25,14 +25,9 @@ from lightning_sgd._inputs.validation import (
 )
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._run._message import detail
-from lightning_sgd._run.finding import (
-    Finding,
-    full_text,
-    with_advice,
-    with_caveat,
-    with_details,
-)
+from lightning_sgd._run.finding import Finding, full_text, with_caveat, with_details
 from lightning_sgd._run.length import steps_per_batch
+from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._tensors.distributed import reduce_sum
 from lightning_sgd._tensors.shards import free_gathered_weights, is_sharded, refuse_flattened_model
 from lightning_sgd.callbacks._monitoring.layer_names import elide
@@ -40,11 +35,7 @@ from lightning_sgd.callbacks._monitoring.look_schedule import LookKind, Sizes
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.callbacks.rank_monitor.adapters import AdapterRank, judge_adapters
 from lightning_sgd.callbacks.rank_monitor.bound import BoundTracker
-from lightning_sgd.callbacks.rank_monitor.collapse import (
-    EXTREMES,
-    describe_extremes,
-    find_collapse,
-)
+from lightning_sgd.callbacks.rank_monitor.collapse import EXTREMES, describe_extremes, find_collapse
 from lightning_sgd.callbacks.rank_monitor.features import FeatureTracker
 from lightning_sgd.callbacks.rank_monitor.findings import (
     MIN_STEPS,
@@ -540,14 +531,14 @@ class RankMonitor(Monitor):
 
         # The numbers follow the first verdict.
         verdict = findings.pop(0)
-        few = self.too_few(trainer, len(self.history.headline().times))
-        if not (any(problems) or adapters or few):
+        num_looks = len(self.history.headline().times)
+        if num_looks >= ENOUGH_LOOKS and not (any(problems) or adapters):
             verdict = with_trend(verdict, history, names)
         elif others:
             where = "other layers" if adapters else "weights"
             verdict = with_details(verdict, f"In the {where}, {history.describe(names, end)}.")
         verdict = with_details(verdict, describe_extremes(latest, step, end))
-        return [with_advice(verdict, few), *findings]
+        return [self._with_too_few(verdict, trainer, num_looks), *findings]
 
     def _judge_adapters(self, adapters: dict[int, AdapterRank], step: int) -> Finding | None:
         if not adapters:

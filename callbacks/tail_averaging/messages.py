@@ -5,11 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from lightning_sgd._run._message import detail
-from lightning_sgd._run.finding import (
-    Finding,
-    diverged,
-    result,
-)
+from lightning_sgd._run.finding import Finding, diverged, result
 from lightning_sgd.callbacks.tail_averaging.averaged_weights import AveragedWeights
 
 

@@ -21,14 +21,7 @@ from lightning_sgd._inputs.validation import (
     is_finite_at_least,
 )
 from lightning_sgd._run._message import detail
-from lightning_sgd._run.finding import (
-    Finding,
-    diverged,
-    result,
-    sentences,
-    with_advice,
-    with_details,
-)
+from lightning_sgd._run.finding import Finding, diverged, result, sentences, with_details
 from lightning_sgd._run.preflight import steps_left
 from lightning_sgd._tensors.distributed import gather_numbers, reduce_max
 from lightning_sgd._tensors.shards import refuse_sharded_model
@@ -328,7 +321,9 @@ class TangentKernelMonitor(Monitor):
         few = self.too_few(trainer, self._num_looks).strip()
         now = self.last
         if now is None:
-            return [with_advice(not_measured("no error was measured."), few)]
+            return [
+                self._with_too_few(not_measured("no error was measured."), trainer, self._num_looks)
+            ]
         if not math.isfinite(now.residual):
             summary = (
                 f"training diverged: at step {now.time} the outputs of the network were not finite."

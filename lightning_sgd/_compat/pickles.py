@@ -125,7 +125,7 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "deviations": lambda old: {kind: RejectionTally(old.horizon) for kind in DEVIATIONS}
     },
     CommunicationMonitor: {"_batch_sizes": lambda _: [], "_step_clock": None, "_stopped_at": None},
-    FeatureTracker: {"_batch_size": torch.nan},
+    FeatureTracker: {"_batch_size": torch.nan, "_rows_per_sample": lambda _: {}},
     GradientCollector: {"_sampled_at": -1, "kept": lambda _: KeptBatches()},
     GradientWindow: {"_began_at": 0},
     Guard: {

@@ -8,11 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from lightning_sgd._run.finding import (
-    SEVERITIES,
-    Finding,
-    result,
-)
+from lightning_sgd._run.finding import SEVERITIES, Finding, result
 from lightning_sgd._system.commands import FINDINGS
 from lightning_sgd._system.terminal import printable
 from lightning_sgd.report.files import ReportError, read_text, write_file

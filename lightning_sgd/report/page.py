@@ -10,11 +10,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from lightning_sgd._run.finding import (
-    capitalized,
-    inline_action,
-    sentences,
-)
+from lightning_sgd._run.finding import capitalized, inline_action, sentences
 from lightning_sgd.report.charts import MAX_POINTS, draw, embedded
 from lightning_sgd.report.events import event_table
 from lightning_sgd.report.findings import Entry, Findings

@@ -6,10 +6,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from lightning_sgd._run.finding import (
-    full_text,
-    sentences,
-)
+from lightning_sgd._run.finding import full_text, sentences
 from lightning_sgd._system.commands import FINDINGS
 from lightning_sgd._system.terminal import console as terminal
 from lightning_sgd._system.terminal import printable, spell

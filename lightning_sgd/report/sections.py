@@ -10,9 +10,7 @@ from fnmatch import fnmatchcase
 
 import numpy as np
 
-from lightning_sgd._run.finding import (
-    capitalized,
-)
+from lightning_sgd._run.finding import capitalized
 from lightning_sgd._run.instances import numbered_key
 from lightning_sgd.catalogue import CATALOGUE, Plugin
 from lightning_sgd.report.classes import facts_of

@@ -8,9 +8,7 @@ from inspect import unwrap
 
 from torch.optim import Optimizer
 
-from lightning_sgd._run.finding import (
-    Finding,
-)
+from lightning_sgd._run.finding import Finding
 from lightning_sgd.strategies._averaging.compensation import Kind, ProbeError, innermost, probe
 
 RAISE_IT = "raise it, by up to the square root of the number of replicas"

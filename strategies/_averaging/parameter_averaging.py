@@ -22,9 +22,7 @@ from lightning_sgd._inputs.validation import (
 )
 from lightning_sgd._lightning.loops import skips_backward
 from lightning_sgd._planning.round_costs import MAX_PRODUCT, MIN_REPLICAS, advised_periods
-from lightning_sgd._run.finding import (
-    Finding,
-)
+from lightning_sgd._run.finding import Finding
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers

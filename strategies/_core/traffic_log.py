@@ -10,9 +10,7 @@ from torch.nn.parameter import is_lazy
 
 from lightning_sgd._lightning.loops import num_stepped_batches
 from lightning_sgd._run._message import detail
-from lightning_sgd._run.finding import (
-    Finding,
-)
+from lightning_sgd._run.finding import Finding
 from lightning_sgd._run.log import log_metrics, logger_names, record_measurements
 from lightning_sgd.functional.distributed.traffic import (
     Traffic,

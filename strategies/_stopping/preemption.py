@@ -25,9 +25,7 @@ from lightning_sgd._lightning.signals import (
     mark_sigterm_received,
     sigterm_exception,
 )
-from lightning_sgd._run.finding import (
-    Finding,
-)
+from lightning_sgd._run.finding import Finding
 from lightning_sgd._run.reporter import Reporter, report_findings
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.failures import ExchangeError, is_failed_exchange

@@ -24,9 +24,7 @@ from lightning_sgd._inputs.validation import (
     warn_outside_intended_use,
 )
 from lightning_sgd._run._message import detail
-from lightning_sgd._run.finding import (
-    Finding,
-)
+from lightning_sgd._run.finding import Finding
 from lightning_sgd._system.terminal import printable
 from lightning_sgd.aggregation import Aggregator, Attack, Mimic, get_aggregator
 from lightning_sgd.functional.distributed.flat_buffers import carry_over, spans

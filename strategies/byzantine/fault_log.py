@@ -6,9 +6,7 @@ import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
-from lightning_sgd._run.finding import (
-    Finding,
-)
+from lightning_sgd._run.finding import Finding
 from lightning_sgd.functional.robust.rejections import HUGE, concentrated, find_huge
 from lightning_sgd.strategies.byzantine.sharded_rule import StepReport
 

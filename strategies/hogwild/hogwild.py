@@ -22,11 +22,7 @@ from lightning_sgd._inputs.validation import (
     warn_outside_intended_use,
 )
 from lightning_sgd._lightning.plugins import requested_devices
-from lightning_sgd._run.finding import (
-    Finding,
-    diverged,
-    with_caveat,
-)
+from lightning_sgd._run.finding import Finding, diverged, with_caveat
 from lightning_sgd.functional.distributed.flat_buffers import real
 from lightning_sgd.functional.distributed.hogwild import (
     DelayRecord,

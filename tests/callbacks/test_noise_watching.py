@@ -106,7 +106,7 @@ def test_per_example_gradients_give_the_closed_form(name, is_scaled, caplog):
     assert (len(module.calls()), len(monitor.times)) == (200, 50)
     assert np.mean(monitor.values["gradient_sq"]) == pytest.approx(GRADIENT_SQ, rel=0.15)
     assert np.mean(monitor.values["noise_trace"]) == pytest.approx(TRACE, rel=0.1)
-    assert caplog.text.count("assuming independent rows") == 2
+    assert " ".join(caplog.text.split()).count("assuming independent rows") == 2
 
 
 def test_a_fast_model_gets_all_points_within_the_default_budget():

@@ -355,7 +355,7 @@ def test_a_training_that_diverges_says_so(tmp_path, caplog):
     data = loader(X, Y)
     with caplog.at_level("INFO"):
         fit(tmp_path, small(num_learners=1, norm="none", lr=1e30), data, data)
-    assert "GrowNet: 1 learner with non-finite weights" in caplog.text
+    assert "GrowNet: warning: training diverged: 1 learner with non-finite weights" in caplog.text
     with pytest.raises(ValueError, match="`targets` to be finite numbers"):
         small().fit_initial_score(torch.tensor([1.0, float("nan")]))
 

@@ -129,9 +129,11 @@ class Run:
     def stop(self, batches, *loaders, failing=(1,), **settings):
         """Return the samples that this rank has seen, and the step that both ranks have saved."""
         model = self.preempted(batches, failing)
-        with patch.object(preemption, "announce") as said, pytest.raises(SystemExit, match="143"):
+        with pytest.raises(SystemExit, match="143"):
             self.fit(model, loaders, **settings)
-        self.message = said.call_args.args[-1]
+        finding = model.trainer.strategy.findings[0]
+        assert finding.code == "stopped"
+        self.message = finding.summary
         self.saved = torch.load(self.folder / "on_exception.ckpt", weights_only=True)
         assert len(self.saved[KEY]["ranks"]) == 2
         self.clips.broken.unlink(missing_ok=True)

@@ -153,7 +153,7 @@ def test_a_resumed_training_compares_the_bytes_of_this_run(tmp_path):
     end = said["LocalSGDStrategy"]["end"]
     assert end.startswith("7 steps, 2 of them in this run at ")
     # On two ranks an all-reduce sends each rank's gradient once.
-    megabytes = float(re.search(r"\((.*) MB with a gradient all-reduce", end).group(1))
+    megabytes = float(re.search(r"\((.*) MB with DDP", end).group(1))
     step = 4 * flat(run.module).numel() + sum(x.nbytes for x in run.module.buffers()) / 2
     assert megabytes == pytest.approx(2 * step / 1e6, rel=0.01)
 

@@ -19,10 +19,7 @@ from lightning_sgd._inputs.validation import Words, expect, warn_at_user_line
 from lightning_sgd._lightning.modules import is_compiled
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.plugins import syncs_batchnorm
-from lightning_sgd._run.finding import (
-    diverged,
-    result,
-)
+from lightning_sgd._run.finding import diverged, result
 from lightning_sgd._run.instances import Instance
 from lightning_sgd._run.length import num_training_epochs
 from lightning_sgd._run.log import announce_end, announce_start

@@ -101,7 +101,8 @@ def test_a_huge_gradient_that_the_rule_can_compute_with_is_applied(fit):
     run = fit(of_worker_2(1e6, every=6), 6)
     torch.testing.assert_close(run.weight, -LR * 1e6 * ROWS[5, 2] / 4, rtol=0, atol=2)
     assert "first in step 5. With num_byzantine=0 it is not dropped" in run.warned
-    assert "micro-batch 2 was huge in 1 step, first in step 5. That is too rare" in run.said
+    assert "micro-batch 2 was huge in 1 step, first in step 5." in run.said
+    assert "Faults were too rare" in run.said
 
 
 def test_the_error_of_a_ruined_run_names_the_cause(fit):
