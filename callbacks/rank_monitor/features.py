@@ -120,10 +120,11 @@ class FeatureTracker:
     def latest(self) -> dict[str, Features]:
         """Return the last measurement by matrix; matrices that were unfrozen since then are missing."""
         rows = self.tables[-1].tolist() if self.tables else []
-        return {
-            name: Features._make([*row, self._rows_per_sample.get(name, math.nan)])
-            for name, row in zip(self._names, rows, strict=False)
-        }
+        latest = {}
+        for name, row in zip(self._names, rows, strict=False):
+            row.append(self._rows_per_sample.get(name, math.nan))
+            latest[name] = Features(*row)
+        return latest
 
     def panels(self, num_matrices: int) -> list[Panel]:
         """Return the history for the heat map."""
