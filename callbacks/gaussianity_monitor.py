@@ -301,7 +301,7 @@ class GaussianityHistory(TimeSeries):
         verdict = VERDICTS[self.verdicts[-1]]
         when = f"step {self.times[-1]}, batch size {self.tested['batch_size']}"
         if math.isnan(self.values["rejected"][-1]):
-            return result(f"{verdict}.", details=f"It was tested at {when}.{self._past()}")
+            return result(f"{verdict}.", details=f"The test was at {when}.{self._past()}")
         random = self._share("random", "random directions", "")
         single = self._share("coordinate", "coordinates", "coordinate_")
         details = f"At {when}, normality is rejected at the {settings.level:.2g} level for {random} and {single}."

@@ -174,9 +174,8 @@ def test_the_verdict_comes_with_its_reason(tmp_path, caplog, law, words):
         fit_noise(tmp_path, monitor, law)
     first, last = lines_of(caplog)
     assert "128 gradients of extra batches, 300 coordinates, 50 random" in first
-    assert last.startswith(
-        f"GaussianityMonitor: gradient noise is {words}. At step 1, batch size 1, "
-    )
+    assert last.startswith(f"GaussianityMonitor: gradient noise is {words}. ")
+    assert "At step 1, batch size 1, " in last
     values = {name: series[-1] for name, series in monitor.history.values.items()}
     for what, prefix in (("random directions", ""), ("coordinates", "coordinate_")):
         share, limit = values[f"{prefix}rejected"], values[f"{prefix}limit"]
@@ -204,10 +203,8 @@ def test_no_noise_is_no_verdict(tmp_path, caplog):
     with caplog.at_level(logging.INFO, "lightning.pytorch.utilities.rank_zero"):
         run = trainer(tmp_path, callbacks=[monitor], max_steps=1, max_epochs=-1)
         run.fit(Flat(6), DataLoader(TensorDataset(normal(10, 6)), batch_size=2))
-    assert (
-        "there is no gradient noise to test. It was tested at step 1, batch size 2."
-        in lines_of(caplog)[1]
-    )
+    assert "there is no gradient noise to test." in lines_of(caplog)[1]
+    assert "The test was at step 1, batch size 2." in lines_of(caplog)[1]
     assert not (tmp_path / "gaussianity.png").exists()
     assert math.isnan(run.callback_metrics["gaussianity/p_value"])
 
