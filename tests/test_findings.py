@@ -24,6 +24,7 @@ from lightning_sgd import (
     Finding,
     HardSampleMonitor,
     LocalSGDStrategy,
+    NoEffectWarning,
     RankMonitor,
     TailAveraging,
     TailIndexMonitor,
@@ -153,6 +154,13 @@ def test_a_second_monitor_that_measures_earlier_leaves_the_first_its_curve(tmp_p
     assert len(logged(tmp_path, "tail_index_2/pooled")) == len(second.times)
 
 
+def test_a_warning_names_the_instance(tmp_path, monkeypatch):
+    second = rank(include=["net.2*"])
+    monkeypatch.setattr(second, "idle_reason", lambda *_: "nothing to measure.")
+    with pytest.warns(NoEffectWarning, match="RankMonitor_2 is idle"):
+        fit(tmp_path, rank(), second)
+
+
 # The report.
 
 FINE = {"severity": "ok", "code": "fine", "summary": "all is well."}
@@ -211,5 +219,5 @@ def test_the_script_of_the_guide_fails_on_a_warning(tmp_path, monkeypatch):
     (script,) = re.findall(r"(?s)```python\n(.*?)```", GUIDE)
     script = script.replace("max_epochs=3", "max_epochs=1, accelerator='cpu'")
     exec(script, {})
-    with pytest.raises(SystemExit, match="dead_matrices: "):
+    with pytest.raises(SystemExit, match="diverged: "):
         exec(script.replace("lr=0.1", "lr=1e30"), {})

@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, replace
 from functools import partial
+from itertools import compress
 from typing import Any
 
 import torch
@@ -125,6 +126,12 @@ class FeatureTracker:
             row.append(self._rows_per_sample.get(name, math.nan))
             latest[name] = Features(*row)
         return latest
+
+    def first_collapse(self) -> int | None:
+        """Return the step of the first measurement that found a collapse, if one did."""
+        since = Features._fields.index("since")
+        collapsed = (bool((table[:, since] >= 0).any()) for table in self.tables)
+        return next(compress(self.times, collapsed), None)
 
     def panels(self, num_matrices: int) -> list[Panel]:
         """Return the history for the heat map."""

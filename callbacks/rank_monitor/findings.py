@@ -1,18 +1,20 @@
-"""Say whether weight matrices have died, and whether the features rule out a collapse."""
+"""Say whether weight matrices have diverged or vanished, and whether the features rule out a collapse."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from itertools import compress
 
-from torch import nn
+from torch import Tensor, nn
 from torch.nn.modules.dropout import _DropoutNd
 
-from lightning_sgd._run.finding import Finding, with_caveat, with_details
+from lightning_sgd._run.finding import Finding, diverged, with_caveat, with_details
 from lightning_sgd.callbacks._monitoring.layer_names import elide
 from lightning_sgd.callbacks.rank_monitor.collapse import COLLAPSED, PATIENCE, Features
 from lightning_sgd.callbacks.rank_monitor.feature_hooks import DATA
+from lightning_sgd.callbacks.rank_monitor.features import FeatureTracker
 from lightning_sgd.callbacks.rank_monitor.history import (
+    NORM,
     RankHistory,
     describe_largest_fall,
     describe_mean,
@@ -24,29 +26,50 @@ LOW_RANK = 2
 """Features below this rank may have collapsed in part, or be all that a regression needs."""
 
 
+def find_diverged_matrices(history: RankHistory, names: Sequence[str]) -> Finding | None:
+    """Return the matrices whose norm is not finite, if there are any, and when that was first seen."""
+    is_broken = ~_has_finite_norm(history, history.tables[-1])
+    if not (broken := list(compress(names, is_broken.tolist()))):
+        return None
+    step = min(
+        time
+        for time, table in zip(history.times, history.tables, strict=True)
+        if not _has_finite_norm(history, table)[is_broken].all()
+    )
+    summary = (
+        f"training diverged by step {step}: weight norms are not finite in {_name_first(broken)}."
+    )
+    return diverged(summary, step=step, layers=broken)
+
+
 def find_dead_matrices(history: RankHistory, names: Sequence[str]) -> Finding | None:
-    """Return the matrices that have vanished or are not finite, if there are any."""
-    is_dead = ~history.alive(history.tables[-1])
+    """Return the matrices that have vanished, if there are any."""
+    table = history.tables[-1]
+    is_dead = ~history.alive(table) & _has_finite_norm(history, table)
     if not (dead := list(compress(names, is_dead.tolist()))):
         return None
     step = history.times[-1]
     is_early = step < MIN_STEPS and not history.first_norms()[is_dead].any()
-    verdict = "are still zero" if is_early else "have vanished or are not finite"
-    more = f" and {len(dead) - 1:,} more" if len(dead) > 1 else ""
+    verdict = "are still zero" if is_early else "have vanished"
     return Finding(
         severity="info" if is_early else "warning",
         code="dead_matrices",
-        summary=f"weight matrices {verdict}: {elide(dead[0], 40)}{more}.",
+        summary=f"weight matrices {verdict}: {_name_first(dead)}.",
         action=None if is_early else "Check weight decay and learning rate.",
         values={"layers": dead, "step": step},
     )
 
 
-def rule_out_collapse(
-    latest: Mapping[str, Features], step: int, end: int, module: nn.Module
-) -> Finding:
-    """Say whether the features at ``step``, which show no collapse, could have; training ended at ``end``."""
-    hidden = [each for each in latest.values() if each.origin != DATA]
+def rule_out_collapse(tracker: FeatureTracker, end: int, module: nn.Module) -> Finding:
+    """Say whether the latest features, which show no collapse, could have; training ended at ``end``."""
+    step = max(tracker.times, default=end)
+    if (earlier := tracker.first_collapse()) is not None:  # the monitor warned of it then
+        summary = f"the features collapsed by step {earlier}, and have recovered at least in part."
+        action = "Compare the loss with that of a run at a lower learning rate."
+        return Finding(
+            severity="info", code="collapse_inconclusive", summary=summary, action=action
+        )
+    hidden = [each for each in tracker.latest().values() if each.origin != DATA]
     varying = list(filter(_varies, hidden))
     if not varying:
         summary = "no verdict on a collapse, because no hidden features could be judged."
@@ -70,6 +93,15 @@ def with_trend(finding: Finding, history: RankHistory, names: Sequence[str]) -> 
     series = history.headline()
     finding = with_caveat(finding, f"The {describe_mean(series)}.")
     return with_details(finding, f"By matrix: {describe_largest_fall(series, names)}.")
+
+
+def _has_finite_norm(history: RankHistory, table: Tensor) -> Tensor:
+    return table[history.keys.index(NORM)].isfinite()
+
+
+def _name_first(names: Sequence[str]) -> str:
+    more = f" and {len(names) - 1:,} more" if len(names) > 1 else ""
+    return elide(names[0], 40) + more
 
 
 def _varies(features: Features) -> bool:

@@ -40,6 +40,7 @@ from lightning_sgd.callbacks.rank_monitor.features import FeatureTracker
 from lightning_sgd.callbacks.rank_monitor.findings import (
     MIN_STEPS,
     find_dead_matrices,
+    find_diverged_matrices,
     rule_out_collapse,
     with_trend,
 )
@@ -449,7 +450,8 @@ class RankMonitor(Monitor):
             return {}
         latest = self._features.latest()
         if (found := find_collapse(latest)) and trainer.is_global_zero and not is_known:
-            warn_at_user_line(f"RankMonitor found that {full_text([found])}")
+            suffix = self._instance(trainer).suffix
+            warn_at_user_line(f"RankMonitor{suffix} found that {full_text([found])}")
         values = {"rank/num_collapsed": float(sum(each.since >= 0 for each in latest.values()))}
         for key in EXTREMES:
             known = {name: x for name, each in latest.items() if (x := getattr(each, key)) >= 0}
@@ -522,12 +524,16 @@ class RankMonitor(Monitor):
         latest = self._features.latest()
         step = max(self._features.times, default=end)
 
-        # Dead matrices come first, as the likely cause of a collapse.
-        problems = [find_dead_matrices(history, names), find_collapse(latest)]
+        # The weights come first, as the likely cause of a collapse.
+        problems = [
+            find_diverged_matrices(history, names),
+            find_dead_matrices(history, names),
+            find_collapse(latest),
+        ]
         adapter_finding = self._judge_adapters(adapters, end)
         findings = [each for each in (*problems, adapter_finding) if each]
         if not any(problems) and all(each.severity != "warning" for each in findings):
-            findings.append(rule_out_collapse(latest, step, end, pl_module))
+            findings.append(rule_out_collapse(self._features, end, pl_module))
 
         # The numbers follow the first verdict.
         verdict = findings.pop(0)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import islice
 from numbers import Integral
 from typing import Any
@@ -88,8 +89,9 @@ def batch_size_of(batch: Any, loader: object = None, declared: int | None = None
     if (lengths := packed_lengths(batch)) is not None:
         return len(lengths)
     for name in ("batch_size", "num_graphs"):  # as graph libraries state it
-        if isinstance(stated := getattr(batch, name, None), int):
-            return stated
+        with suppress(Exception):  # a dictionary whose keys are its attributes raises KeyError
+            if isinstance(stated := getattr(batch, name), int):
+                return stated
     declared = declared or loader_batch_size(loader)
     rows = {num for _, leaf in leaves(batch) if (num := _num_rows(leaf))}
     is_collated = has_plain_batches(loader)  # from at most `declared` samples

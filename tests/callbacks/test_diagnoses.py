@@ -555,3 +555,27 @@ def test_a_matrix_that_starts_at_zero_gets_time(run, num_steps, severity):
     nn.init.zeros_(model.net[2].weight)
     result = run(model, blobs(512, 512), RankMonitor, max_steps=num_steps)
     assert result.find(severity, "dead_matrices").values["layers"] == ["net.2.weight"]
+
+
+def test_weights_that_are_not_finite_have_diverged_and_not_vanished(run):
+    data = blobs(512, 512)
+    data.tensors[0][32 * 12, 0] = math.nan
+    kind = partial(RankMonitor, save_figure=False, every_n_steps=5)
+    result = run(Model(width=8), data, kind, max_steps=30, shuffle=False)
+    assert result.codes == ["diverged"]
+    finding = result.find("warning", "diverged")
+    assert finding.values == {"step": 15, "layers": ["net.0.weight", "net.2.weight"]}
+    assert "weight decay" not in finding.action
+
+
+def test_a_collapse_that_has_ended_is_not_denied(run):
+    class Relapsing(Model):
+        def on_train_batch_start(self, *_):
+            if self.global_step in (12, 22):
+                self.net[0].bias.data += -1e3 if self.global_step == 12 else 1e3
+
+    kind = partial(RankMonitor, save_figure=False, every_n_steps=5)
+    with pytest.warns(UserWarning, match="all units are dead by step 15"):
+        result = run(Relapsing(width=8), blobs(512, 512), kind, max_steps=40)
+    assert result.codes == ["collapse_inconclusive"]
+    assert "collapsed by step 15" in result.findings[0].summary

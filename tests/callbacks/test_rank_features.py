@@ -619,6 +619,16 @@ def test_a_dead_layer_is_found_with_any_batch_size(tmp_path, caplog, size, step)
     assert f"RankMonitor: warning: {finding}" in caplog.text
 
 
+def test_a_batch_whose_keys_are_its_attributes(tmp_path):
+    class Batch(dict):
+        __getattr__ = dict.__getitem__
+
+    data = loader()
+    data.collate_fn = lambda samples: Batch(enumerate(map(torch.stack, zip(*samples, strict=True))))
+    found = fit(tmp_path, Model(mlp), data)
+    assert found == fit(tmp_path, Model(mlp), loader()) != {}
+
+
 def test_a_layer_that_never_lived_is_dead_at_the_end(tmp_path, caplog):
     with caplog.at_level(logging.INFO):
         fit(tmp_path, Model(mlp), loader(), None, [Sets({0: -100})], max_epochs=4)
