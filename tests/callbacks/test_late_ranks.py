@@ -107,7 +107,9 @@ def fit(folder, clock, kind, rank, sync_dist=False):
     with listening("lightning.pytorch") as said:
         run.fit(module, loader(2))
     named = [message for message in said if message.startswith("Rank")]
-    return {"named": named, "work": [row[3] - row[2] for row in monitor.ranks]}
+    work = [row[3] - row[2] for row in monitor.ranks]
+    warned = {each.code: each.values for each in monitor.findings if each.severity == "warning"}
+    return {"named": named, "work": work, "warned": warned}
 
 
 @contextmanager
@@ -137,6 +139,7 @@ def test_the_slow_rank_is_named_with_its_host_within_two_intervals(tmp_path, kin
     assert os.uname().nodename in (tmp_path / "log" / "communication.md").read_text()
     charts = {panel.title: panel for panel in panels(read_run(tmp_path / "log").metrics)}
     assert list(charts["comm/work_seconds_per_step"].curves) == ["rank_0", "rank_1"], "on the page"
+    assert found[0]["warned"] == {"stragglers": {"ranks": [slow], "hosts": [os.uname().nodename]}}
     work = found[0]["work"]
     assert (work[slow], work[1 - slow]) == pytest.approx((36.36, 0.36))
 
@@ -154,6 +157,7 @@ def test_nobody_is_named_where_all_are_equally_slow(tmp_path):
     found = results(run_as_torchrun(train, 2, tmp_path))
     assert found[0]["work"] == pytest.approx([36.36, 36.36])
     assert [each["named"] for each in found] == [[], []]
+    assert not found[0]["warned"]
 
 
 def stand_still(folder, hang_seconds, rank):

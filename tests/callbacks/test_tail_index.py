@@ -432,18 +432,21 @@ def test_reentrant_checkpoints_give_the_exact_gradient_for_their_dropout_mask(tm
 
 @pytest.mark.parametrize("profile", ["finite variance", "undecided"])
 @pytest.mark.parametrize(
-    ("alpha", "error", "expected"),
+    ("alpha", "error", "expected", "severity", "code"),
     [
-        (1.5, 0.05, "heavier tails than a Gaussian"),
-        (1.74, 0.10, "may have heavy tails"),
-        (1.81, 0.06, "inconclusive"),
-        (2.03, 0.15, "inconclusive"),
-        (1.9, 0.02, "nearly Gaussian"),
-        (2.03, 0.05, "no heavy tails"),
+        (1.5, 0.05, "heavier tails than a Gaussian", "info", "heavy_tails"),
+        (1.74, 0.10, "may have heavy tails", "info", "tails_inconclusive"),
+        (1.81, 0.06, "inconclusive", "info", "tails_inconclusive"),
+        (2.03, 0.15, "inconclusive", "info", "tails_inconclusive"),
+        (1.9, 0.02, "nearly Gaussian", "ok", "light_tails"),
+        (2.03, 0.05, "no heavy tails", "ok", "light_tails"),
     ],
 )
-def test_the_verdict_follows_the_printed_index(alpha, error, expected, profile):
+def test_the_verdict_follows_the_printed_index(alpha, error, expected, severity, code, profile):
     monitor = TailIndexMonitor()
     monitor.history.add(1, {"coordinate": alpha, "coordinate_error": error, "zero_fraction": 0.0})
     monitor.verdict = profile
     assert expected in monitor.describe_findings()
+    (finding,) = monitor._interpret_history()
+    assert (finding.severity, finding.code) == (severity, code)
+    assert finding.values == {"alpha": alpha, "standard_error": error, "step": 1}

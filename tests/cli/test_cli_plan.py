@@ -480,6 +480,24 @@ def test_the_advice_follows_the_buffers_and_gradients(measured, said):
 
 
 @pytest.mark.parametrize(
+    ("measured", "other_wait", "severity", "code"),
+    [
+        ({}, 0.0, "info", "faster_strategy"),
+        ({"buffer_bytes": 2e6}, 0.0, "info", "buffer_broadcast"),
+        ({"sparse_parameters": 9, "ranks": 4}, 0.0, "info", "sparse_gradients"),
+        ({"bandwidth": 1e11}, 0.2, "info", "unexplained_wait"),
+        ({"bandwidth": 1e11}, 0.0, "ok", "ddp_is_fine"),
+    ],
+)
+def test_each_advice_has_its_code(measured, other_wait, severity, code):
+    plan, ddp = plans_of(**measured)
+    times = StepTimes(ddp.step + other_wait, ddp.choice.waiting + other_wait, 0.1, 0)
+    finding = _after_ddp(plan, times)
+    assert (finding.severity, finding.code) == (severity, code)
+    assert finding.values["waiting_seconds"] == times.waiting
+
+
+@pytest.mark.parametrize(
     ("nodes", "rounds", "said"),
     [
         (4, ("local_sgd", 4, "int2"), "-1.5% to +4.2% in our runs"),

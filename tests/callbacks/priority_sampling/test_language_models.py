@@ -69,8 +69,12 @@ def test_scores_and_weighted_losses_match_the_model_on_single_sequences(tmp_path
 def test_hardness_is_reported_per_token_whatever_the_score(tmp_path, caplog):
     caplog.set_level("INFO")
     module, _, _ = fit(
-        tmp_path, quiet(), Constant(), DataLoader(SEQUENCES, 4, collate_fn=collate_tokens)
+        tmp_path,
+        callback := quiet(),
+        Constant(),
+        DataLoader(SEQUENCES, 4, collate_fn=collate_tokens),
     )
+    assert callback.findings[0].code == "length_bias"
     named = caplog.messages[-1].split("by loss per token: ")[1].split(", ")
     assert [int(entry.split()[0]) for entry in named] == module.losses_one_by_one().argsort(
         descending=True

@@ -117,7 +117,8 @@ def test_settings_without_effect_and_dangerous_ones_are_named(settings, category
 
 def test_a_training_that_is_all_warm_up_is_named(tmp_path):
     with pytest.warns(NoEffectWarning, match="all 3 epochs are warm-up"):
-        fit(tmp_path, quiet(warmup_epochs=3))
+        fit(tmp_path, callback := quiet(warmup_epochs=3))
+    assert callback.findings[0].code == "no_effect"
 
 
 @pytest.mark.filterwarnings("ignore:PrioritySampling has no effect")

@@ -60,7 +60,9 @@ def fit(tmp_path, caplog):
         warned = " ".join(str(each.message) for each in caught)
         said = " ".join(" ".join(caplog.messages).split())
         scale = scaler and scaler.get_scale()
-        return SimpleNamespace(weight=module.weight.detach(), warned=warned, said=said, scale=scale)
+        codes = [each.code for each in strategy.findings]
+        weight = module.weight.detach()
+        return SimpleNamespace(weight=weight, warned=warned, said=said, scale=scale, codes=codes)
 
     return run
 
@@ -102,7 +104,7 @@ def test_a_huge_gradient_that_the_rule_can_compute_with_is_applied(fit):
     torch.testing.assert_close(run.weight, -LR * 1e6 * ROWS[5, 2] / 4, rtol=0, atol=2)
     assert "first in step 5. With num_byzantine=0 it is not dropped" in run.warned
     assert "micro-batch 2 was huge in 1 step, first in step 5." in run.said
-    assert "Faults were too rare" in run.said
+    assert run.codes == ["traffic", "rare_faults"]
 
 
 def test_the_error_of_a_ruined_run_names_the_cause(fit):
@@ -229,5 +231,7 @@ def test_the_monitor_judges_where_the_rule_rejects_nothing(fit, factor, found):
     ],
 )
 def test_the_monitor_clears_workers_only_if_it_could_have_named_one(fit, settings, verdict):
-    run = fit(lambda *_: 1.0, callbacks=[ByzantineMonitor()], **settings)
+    run = fit(lambda *_: 1.0, callbacks=[monitor := ByzantineMonitor()], **settings)
     assert f"ByzantineMonitor: {verdict}" in run.said
+    expected = ("info", "workers_inconclusive") if settings else ("ok", "no_faulty_worker")
+    assert [(each.severity, each.code) for each in monitor.findings] == [expected]
