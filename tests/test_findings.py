@@ -24,7 +24,6 @@ from lightning_sgd import (
     Finding,
     HardSampleMonitor,
     LocalSGDStrategy,
-    NoEffectWarning,
     RankMonitor,
     TailAveraging,
     TailIndexMonitor,
@@ -152,13 +151,6 @@ def test_a_second_monitor_that_measures_earlier_leaves_the_first_its_curve(tmp_p
     fit(tmp_path, first, second, stop, max_epochs=6)
     assert len(logged(tmp_path, "tail_index/pooled")) == len(first.times) < len(second.times)
     assert len(logged(tmp_path, "tail_index_2/pooled")) == len(second.times)
-
-
-def test_a_warning_names_the_instance(tmp_path, monkeypatch):
-    second = rank(include=["net.2*"])
-    monkeypatch.setattr(second, "idle_reason", lambda *_: "nothing to measure.")
-    with pytest.warns(NoEffectWarning, match="RankMonitor_2 is idle"):
-        fit(tmp_path, rank(), second)
 
 
 # The report.

@@ -465,7 +465,7 @@ class Monitor(GuardedCallback):
         self._is_waiting = False
         if self._last_count is None:
             self._look_if_affordable(trainer, pl_module)
-        sentence = self.idle_reason(trainer, pl_module)
+        name, sentence = type(self).__name__, self.idle_reason(trainer, pl_module)
         # Lazy modules only delay the measurements.
         self._warning = "" if any(map(is_lazy, pl_module.parameters())) else sentence
         is_custom = not sentence and self._has_custom_start()
@@ -485,7 +485,7 @@ class Monitor(GuardedCallback):
         if self._warning:  # leaves its keys to a later instance
             self._own_keys = frozenset(self._last_values)
         if self._warning and trainer.is_global_zero:
-            warn_no_effect(f"{self._instance(trainer).name} is idle: {self._warning}")
+            warn_no_effect(f"{name} is idle: {self._warning}")
 
     def _interval_in_steps(self, trainer: Trainer) -> float:
         if self.unit == "step":

@@ -111,8 +111,7 @@ class StepMonitor(GradientMonitor):
             trouble = self.collector.trouble
             short = f"the run ended at step {trainer.global_step}; train for longer"
             reason = self.obstacle(trainer, pl_module) or (trouble.reason if trouble else short)
-            name = self._instance(trainer).name
-            warn_no_effect(f"{name} is idle: it has no result, because {reason}.")
+            warn_no_effect(f"{type(self).__name__} is idle: it has no result, because {reason}.")
         return super()._conclude(trainer, pl_module)
 
     def steps_between_looks(self, trainer: Trainer) -> float:

@@ -450,8 +450,7 @@ class RankMonitor(Monitor):
             return {}
         latest = self._features.latest()
         if (found := find_collapse(latest)) and trainer.is_global_zero and not is_known:
-            suffix = self._instance(trainer).suffix
-            warn_at_user_line(f"RankMonitor{suffix} found that {full_text([found])}")
+            warn_at_user_line(f"RankMonitor found that {full_text([found])}")
         values = {"rank/num_collapsed": float(sum(each.since >= 0 for each in latest.values()))}
         for key in EXTREMES:
             known = {name: x for name, each in latest.items() if (x := getattr(each, key)) >= 0}

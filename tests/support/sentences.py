@@ -239,7 +239,8 @@ CLAIMS: dict[str, list[Claim]] = {
 
 def check_sentence(name, said, log):
     """Compare every number that a message claims with the log."""
-    assert not re.search(r"\b(nan|inf|None)\b", said), said
+    # This setting is advised in so many words, if the time budget has left steps unread.
+    assert not re.search(r"\b(nan|inf|None)\b", said.replace("`max_overhead=None`", "")), said
     found = 0
     for pattern, expected in CLAIMS[name]:
         match = re.search(pattern, said)
