@@ -35,6 +35,17 @@ def elide(text: str, length: int = MAX_LENGTH) -> str:
     return text if len(text) <= length else f"{text[:half]}…{text[-half:]}"
 
 
+def name_first(names: Sequence[str]) -> str:
+    """Name the first layer, and count the others.
+
+    Example:
+        >>> name_first(["net.0", "net.2", "net.4"]), name_first(["net.0"])
+        ('net.0 and 2 more', 'net.0')
+    """
+    more = f" and {len(names) - 1:,} more" if len(names) > 1 else ""
+    return elide(names[0], 40) + more
+
+
 def _num_shared(paths: Iterable[Sequence[str]]) -> int:
     columns = zip(*paths, strict=False)
     return len(list(takewhile(lambda column: len(set(column)) == 1, columns)))

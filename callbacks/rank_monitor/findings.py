@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from torch.nn.modules.dropout import _DropoutNd
 
 from lightning_sgd._run.finding import Finding, diverged, with_caveat, with_details
-from lightning_sgd.callbacks._monitoring.layer_names import elide
+from lightning_sgd.callbacks._monitoring.layer_names import name_first
 from lightning_sgd.callbacks.rank_monitor.collapse import COLLAPSED, PATIENCE, Features
 from lightning_sgd.callbacks.rank_monitor.feature_hooks import DATA
 from lightning_sgd.callbacks.rank_monitor.features import FeatureTracker
@@ -37,7 +37,7 @@ def find_diverged_matrices(history: RankHistory, names: Sequence[str]) -> Findin
         if not _has_finite_norm(history, table)[is_broken].all()
     )
     summary = (
-        f"training diverged by step {step}: weight norms are not finite in {_name_first(broken)}."
+        f"training diverged by step {step}: weight norms are not finite in {name_first(broken)}."
     )
     return diverged(summary, step=step, layers=broken)
 
@@ -54,7 +54,7 @@ def find_dead_matrices(history: RankHistory, names: Sequence[str]) -> Finding | 
     return Finding(
         severity="info" if is_early else "warning",
         code="dead_matrices",
-        summary=f"weight matrices {verdict}: {_name_first(dead)}.",
+        summary=f"weight matrices {verdict}: {name_first(dead)}.",
         action=None if is_early else "Check weight decay and learning rate.",
         values={"layers": dead, "step": step},
     )
@@ -97,11 +97,6 @@ def with_trend(finding: Finding, history: RankHistory, names: Sequence[str]) -> 
 
 def _has_finite_norm(history: RankHistory, table: Tensor) -> Tensor:
     return table[history.keys.index(NORM)].isfinite()
-
-
-def _name_first(names: Sequence[str]) -> str:
-    more = f" and {len(names) - 1:,} more" if len(names) > 1 else ""
-    return elide(names[0], 40) + more
 
 
 def _varies(features: Features) -> bool:

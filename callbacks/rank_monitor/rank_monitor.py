@@ -30,7 +30,7 @@ from lightning_sgd._run.length import steps_per_batch
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._tensors.distributed import reduce_sum
 from lightning_sgd._tensors.shards import free_gathered_weights, is_sharded, refuse_flattened_model
-from lightning_sgd.callbacks._monitoring.layer_names import elide
+from lightning_sgd.callbacks._monitoring.layer_names import name_first
 from lightning_sgd.callbacks._monitoring.look_schedule import LookKind, Sizes
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.callbacks.rank_monitor.adapters import AdapterRank, judge_adapters
@@ -329,7 +329,7 @@ class RankMonitor(Monitor):
         if (unseen := self._features.end_batch()) is not None and not self._has_named_unseen:
             self._has_named_unseen = True
             if unseen:
-                names = elide(unseen[0], 40) + f" and {len(unseen) - 1:,} more" * (len(unseen) > 1)
+                names = name_first(unseen)
                 rank_zero_info(
                     f"RankMonitor: no features of {names} (compiled, sharded, fused or unused)."
                 )
