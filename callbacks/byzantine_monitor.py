@@ -202,15 +202,21 @@ class ByzantineMonitor(Monitor):
         if self.alarm_share is None:
             return
         deviating = {} if self._num_compared % self.horizon else self._deviating(trainer)
-        found = {worker: f"{text}. {_advice(trainer)}" for worker, text in deviating.items()}
-        for worker in self.tally.suspects(self.alarm_share):
-            found[worker] = (
-                f"was rejected in {_percent(self.tally.recent[worker])} of the last {self.horizon} steps. "
-                "Check its data, its memory and its hardware."
-            )
-        for worker in sorted(found.keys() - self.named):
+        rejections = {
+            worker: f"was rejected in {_percent(self.tally.recent[worker])} of the last {self.horizon} steps"
+            for worker in self.tally.suspects(self.alarm_share)
+        }
+        found = deviating | rejections
+        new = sorted(found.keys() - self.named)
+        if new or (found and not self._early_warnings):  # a resumed run has named them before
+            action = ADVICE if rejections else _advice(trainer)
+            self._store_warnings(trainer, [self._name_faulty(found, action)])
+        for worker in new:
             self.named.append(worker)
-            rank_zero_warn(f"{self._name(worker)} {found[worker]}")
+            advice = _advice(trainer)
+            if worker in rejections:
+                advice = "Check its data, its memory and its hardware."
+            rank_zero_warn(f"{self._name(worker)} {found[worker]}. {advice}")
 
     def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Read the report of the strategy on its last step."""

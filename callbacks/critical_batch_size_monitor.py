@@ -18,6 +18,7 @@ from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd._tensors.samples import has_plain_batches, loader_batch_size
 from lightning_sgd.callbacks._monitoring.extra_batches import can_draw, draws_from_all_rows
+from lightning_sgd.callbacks._monitoring.figures import label_plainly
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
 from lightning_sgd.callbacks._monitoring.messages import not_measured
@@ -492,6 +493,7 @@ def draw_batch_sizes(
     if batch_size is not None:
         left.axhline(batch_size, color=GREY, linestyle=":", label="batch size")
     left.set(xlabel="optimizer step", ylabel="samples", yscale="log", title="noise scale")
+    label_plainly(left.yaxis)
     if left.lines:
         left.legend(fontsize="small", loc="upper right")
     return figure
@@ -510,6 +512,7 @@ def _draw_price(axes: Axes, scale: float, batch_size: int | None) -> None:
     sizes = [scale * 2 ** (k / 4) for k in range(-20, 21)]
     axes.loglog(sizes, [1 + scale / size for size in sizes], color=BLUE, label="steps")
     axes.loglog(sizes, [1 + size / scale for size in sizes], color=ORANGE, label="samples")
+    label_plainly(axes.xaxis, axes.yaxis)
     axes.axvline(scale, color=BLUE, linewidth=0.8, linestyle="--")
     if batch_size is not None:
         axes.axvline(batch_size, color=GREY, linestyle=":")

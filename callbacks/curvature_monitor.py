@@ -10,6 +10,7 @@ from lightning.pytorch import LightningModule, Trainer
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._run.finding import Finding, result
+from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.callbacks._monitoring.messages import not_measured
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.optimizers.ml_bfgs.block import CurvatureStats
@@ -119,6 +120,11 @@ class CurvatureMonitor(Monitor):
             return [result(f"{found}.")]
         length = f"the last direction was {stats.norm_ratio:.3g} times as long as the gradient"
         return [result(f"{found}; {length}.")]
+
+    def _interpret_so_far(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+        if any(map(is_sharded, pl_module.parameters())):  # their statistics take a collective
+            return []
+        return super()._interpret_so_far(trainer, pl_module)
 
 
 def _optimizer(trainer: Trainer) -> MLBFGS | None:

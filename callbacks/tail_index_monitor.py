@@ -15,8 +15,9 @@ from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
 from lightning_sgd._run.finding import Finding, with_advice, with_details
 from lightning_sgd._tensors.distributed import gather_texts
+from lightning_sgd.callbacks._monitoring.divergence import has_diverged
+from lightning_sgd.callbacks._monitoring.figures import label_plainly
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector
-from lightning_sgd.callbacks._monitoring.gradient_monitor import has_diverged
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
 from lightning_sgd.callbacks._monitoring.norm_findings import Clipping, divergence_finding
 from lightning_sgd.callbacks._monitoring.recorders.gradient_window import NUM_STEPS, GradientWindow
@@ -233,13 +234,23 @@ class TailIndexMonitor(StepMonitor):
         return [tails, *findings]
 
     def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
-        """Return when training diverged, or else what was found, given how the run clips."""
+        """Return what was found, given how the run clips."""
         self._clipping = Clipping.of(trainer)
-        failed = [each for each in self.gradient_norms.values() if each.failed_at is not None]
-        if failed and has_diverged(pl_module):
-            first = min(failed, key=lambda norms: norms.failed_at or 0)
-            return [divergence_finding(first, len(trainer.optimizers))]
         return super()._make_findings(trainer, pl_module)
+
+    def _find_divergence(self, trainer: Trainer, *, is_local: bool) -> Finding | None:
+        """Say since when the gradient norm is not finite, if that is known."""
+        failed = [each for each in self.gradient_norms.values() if each.failed_at is not None]
+        if failed and has_diverged(trainer.lightning_module, is_local=is_local):
+            first = min(failed, key=lambda norms: norms.failed_at or 0)
+            return divergence_finding(first, len(trainer.optimizers))
+        return super()._find_divergence(trainer, is_local=is_local)
+
+    def _interpret_so_far(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+        """Include the steps since the last measurement, which lead up to the exception."""
+        if isinstance(self.recorder, GradientWindow):
+            self.recorder.enter_own_norms(trainer)
+        return super()._interpret_so_far(trainer, pl_module)
 
     def _judge_tails(self) -> Finding:
         last = self.history.latest()
@@ -382,6 +393,7 @@ def draw_tail_index(
     right.set(xlabel="samples per sum", title="final stability profile")
     if any(profiles.values()):  # an empty logarithmic axis cannot be drawn
         right.set(xscale="log")
+        label_plainly(right.xaxis)
     for axes in (left, right):
         _mark_gaussian(axes)
     left.legend(fontsize="small", loc="lower left")

@@ -191,16 +191,21 @@ class TeacherAlignmentMonitor(Monitor):
             return [not_measured("no measurements were recorded.")]
         angles = self.summary.values[f"{KEY}/max_angle"]
         covered = self.summary.latest()[f"{KEY}/covered"]
-        if math.isnan(angles[-1]):
-            step = self.summary.times[-1]
-            summary = f"training diverged: at step {step} the weights of `{self._layer.name}` were not finite."
-            return [diverged(summary, action="Try a lower learning rate.", step=step)]
+        if warnings := self._find_warnings(trainer, pl_module):
+            return warnings
         summary = (
             f"the largest angle to {self._source} went from {angles[0]:.3g} to {angles[-1]:.3g} rad at step "
             f"{self.summary.times[-1]}; {100 * covered:.0f}% of its {len(self._reference)} neurons are matched "
             f"within {self.angle_threshold:g} rad."
         )
         return [with_details(result(summary), self.too_few(trainer, len(angles)))]
+
+    def _find_warnings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+        if not (self.summary.times and math.isnan(self.summary.latest()[f"{KEY}/max_angle"])):
+            return []
+        step = self.summary.times[-1]
+        summary = f"training diverged: at step {step} the weights of `{self._layer.name}` were not finite."
+        return [diverged(summary, action="Try a lower learning rate.", step=step)]
 
     def publish(self, trainer: Trainer) -> str:
         """Publish the figure of the angles."""

@@ -18,7 +18,7 @@ from lightning_sgd._inputs.validation import expect, is_finite_at_least
 from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._run._message import detail
-from lightning_sgd._run.finding import result
+from lightning_sgd._run.finding import Finding, result
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.protocols import refuse_cut_gradients
 from lightning_sgd._run.reporter import FindingStore, Reporter, report_findings
@@ -175,9 +175,12 @@ class TrajectoryRegularization(Reporter, TrainerCallback):
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Detach from the optimizers, and announce how many stages there were."""
         self._release()
+        report_findings(trainer, self, self._findings_so_far(trainer))
+
+    def _findings_so_far(self, trainer: Trainer) -> list[Finding]:
         steps = sum(loop.num_steps for loop in self._loops)
         stages = sum(loop.number + (loop.position > 0) for loop in self._loops)
-        report_findings(trainer, self, [result(f"{steps} steps in {stages} stages.")])
+        return [result(f"{steps} steps in {stages} stages.")]
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException

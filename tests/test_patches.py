@@ -170,6 +170,7 @@ def is_listed(patch, plugin):
     owner = patch.owner if isinstance(patch.owner, type) else type(patch.owner)
     names = [f"`{plugin}`", *["Strategies"] * plugin.endswith("Strategy")]
     names += ["Extra passes"] * plugin.endswith(EXTRA_PASSES)
+    names += ["Plug-ins with findings"] * hasattr(getattr(lightning_sgd, plugin), "findings")
     return any(
         name == patch.name
         and any(x in who for x in names)

@@ -58,6 +58,7 @@ def test_first_and_last_line_and_figures_are_kept(tmp_path, caplog):
     assert record["figures"] == {"rank/heat_map": f"{tmp_path}/run/rank_heat_map.svg"}
     assert record["run"].pop("parameters") == 64
     assert record["run"].pop("frozen_parameters") == 2
+    assert (record["run"].pop("status"), record["run"].pop("step")) == ("finished", 2)
     assert record["run"].keys() == {"ranks", "device", "precision", "started", "ended"}
     assert {"lightning-sgd", "torch", "Python"} <= record["versions"].keys()
     assert sorted(p.name for p in (tmp_path / "run").iterdir() if p.suffix == ".part") == []
@@ -152,11 +153,8 @@ class RefusesMetrics(CSVLogger):
 @pytest.mark.parametrize(
     ("kind", "reason"),
     [
-        (OtherSignature, "did not take the figure rank/heat_map; training continues. TypeError"),
-        (
-            RefusesImages,
-            "did not take the figure rank/heat_map; training continues. ConnectionError",
-        ),
+        (OtherSignature, "did not take all results; training continues. TypeError"),
+        (RefusesImages, "did not take all results; training continues. ConnectionError"),
         (RefusesMetrics, "failed to log metrics; training continues. ConnectionError: no network"),
     ],
 )

@@ -8,13 +8,15 @@ from io import BytesIO
 from typing import TYPE_CHECKING, TypeAlias
 
 from lightning.pytorch import Trainer
-from lightning.pytorch.loggers import Logger
 
+from lightning_sgd._run.folders import is_remote, log_folder, save_file
 from lightning_sgd._run.instances import numbered_key
-from lightning_sgd._run.log import is_remote, log_folder, record_figure, reporting, save_file
+from lightning_sgd._run.log import record_figure, reporting, upload
+from lightning_sgd._run.trackers import Picture
 from lightning_sgd.callbacks._monitoring.layer_names import shorten_names
 
 if TYPE_CHECKING:
+    from matplotlib.axis import Axis
     from matplotlib.figure import Figure
 
 
@@ -48,6 +50,15 @@ def draw_logged(logged: Logged) -> Figure:
     return figure
 
 
+def label_plainly(*log_axes: Axis) -> None:
+    """Label logarithmic axes with plain numbers, because typesetting powers of ten with mathtext is slow."""
+    from matplotlib.ticker import LogFormatter
+
+    for axis in log_axes:
+        axis.set_major_formatter(LogFormatter())
+        axis.set_minor_formatter(LogFormatter())
+
+
 def publish_if_possible(
     trainer: Trainer,
     draw: Callable[[], Figure],
@@ -73,33 +84,41 @@ def publish_if_possible(
     key = numbered_key(key, suffix)
     said = f" No {word}: see the warning."
     with reporting(trainer, f"The {word} {key} was not drawn"):
-        file = publish(draw(), folder, trainer, stem + suffix, key)
+        from matplotlib import rc_context
+
+        # Finding a place for each title measures all ticks, and none of these axes has any at the top.
+        with rc_context({"axes.titley": 1.0}):
+            figure = draw()
+        file = publish(figure, folder, trainer, stem + suffix, key)
         said = f" {word.capitalize()}: {file}" if file else said
     return said  # noqa: RET504  # the block before may end early
 
 
 def publish(figure: Figure, folder: str, trainer: Trainer, stem: str, key: str) -> str | None:
     """Save a figure as PNG and SVG, hand it to the loggers, and return the path of the PNG, if it was saved."""
+    _fix_layout(figure)
+    png = _rendered(figure, "png")
+    svg = _rendered(figure, "svg")
+    # Both are uploaded first, so that a failure to save one does not cost the other.
+    upload(trainer, lambda tracker: tracker.add_file(f"{stem}.png", png))
+    upload(trainer, lambda tracker: tracker.add_file(f"{stem}.svg", svg))
     path = None
     with reporting(trainer, f"{stem}.png and {stem}.svg cannot be written to {folder}"):
-        path = save_file(folder, f"{stem}.png", _rendered(figure, "png"))
-        record_figure(trainer, key, save_file(folder, f"{stem}.svg", _rendered(figure, "svg")))
-    for logger in trainer.loggers:
-        with reporting(trainer, f"{type(logger).__name__} did not take the figure {key}"):
-            _hand_over(figure, logger, path, trainer.global_step, key)
+        path = save_file(folder, f"{stem}.png", png)
+        record_figure(trainer, key, save_file(folder, f"{stem}.svg", svg))
+    picture = Picture(figure, png, None if is_remote(folder) else path)
+    upload(trainer, lambda tracker: tracker.add_picture(key, picture))
     return path
+
+
+def _fix_layout(figure: Figure) -> None:
+    """Lay a figure out once. Otherwise each format does that again, and draws it twice."""
+    if (engine := figure.get_layout_engine()) is not None:
+        engine.execute(figure)
+        figure.set_layout_engine(None)
 
 
 def _rendered(figure: Figure, kind: str) -> bytes:
     buffer = BytesIO()
     figure.savefig(buffer, dpi=150 if kind == "png" else "figure", format=kind)
     return buffer.getvalue()
-
-
-def _hand_over(figure: Figure, logger: Logger, path: str | None, step: int, key: str) -> None:
-    add_figure = getattr(getattr(logger, "experiment", None), "add_figure", None)
-    if add_figure is not None:  # TensorBoard
-        add_figure(key, figure, step)
-    elif hasattr(logger, "log_image"):  # Weights & Biases
-        image = figure if path is None or is_remote(path) else path
-        logger.log_image(key, [image], step=step)

@@ -21,12 +21,13 @@ from lightning_sgd._run.finding import (
 )
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._run.reporter import has_override
-from lightning_sgd._tensors.shards import full_tensor, refuse_sharded_model
+from lightning_sgd._tensors.shards import refuse_sharded_model
+from lightning_sgd.callbacks._monitoring.divergence import has_diverged
 from lightning_sgd.callbacks._monitoring.extra_batches import can_draw
 from lightning_sgd.callbacks._monitoring.gradient_collector import NUM_TIMED, GradientCollector
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
 from lightning_sgd.callbacks._monitoring.look_schedule import Sizes
-from lightning_sgd.callbacks._monitoring.messages import not_measured
+from lightning_sgd.callbacks._monitoring.messages import Trouble, not_measured
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 
 
@@ -165,13 +166,11 @@ class GradientMonitor(Monitor):
 
     def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Return what was found, and what was not."""
+        # Advice from earlier measurements still holds after a float16 overflow, but not after divergence.
+        if divergence := self._find_divergence(trainer, is_local=self._is_interrupted):
+            return [divergence]
         trouble = self.collector.trouble
-        lost = ""
-        if trouble is not None:
-            lost = f"At step {trouble.step} nothing could be measured, because {trouble.reason}."
-            # Advice from earlier measurements still holds after a float16 overflow, but not after divergence.
-            if has_diverged(pl_module):
-                return [diverged("training diverged.", details=lost, step=trouble.step)]
+        lost = "" if trouble is None else _describe_trouble(trouble)
         if not self.history.times:
             finding = not_measured(sentences("no gradient noise was measured.", lost))
             # After a measurement without a result, more would not help.
@@ -193,6 +192,24 @@ class GradientMonitor(Monitor):
             finding = with_caveat(finding, f"Last measured at step {self.times[-1]}.")
             finding = with_details(finding, stale)
         return [self._advise_more_measurements(finding, trainer), *others]
+
+    def _find_divergence(self, trainer: Trainer, *, is_local: bool) -> Finding | None:
+        """Return that the weights are not finite, if a measurement has failed; see :func:`has_diverged`."""
+        trouble = self.collector.trouble
+        if trouble is None or not has_diverged(trainer.lightning_module, is_local=is_local):
+            return None
+        return diverged("training diverged.", details=_describe_trouble(trouble), step=trouble.step)
+
+    def _find_warnings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+        if self._has_warned_of("diverged"):  # which saves reading the weights
+            return []
+        divergence = self._find_divergence(trainer, is_local=True)
+        return [divergence] if divergence else []
+
+    def _interpret_so_far(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+        if self.obstacle(trainer, pl_module) and not self._last_values:
+            return []
+        return self._make_findings(trainer, pl_module)
 
     def _advise_more_measurements(self, finding: Finding, trainer: Trainer) -> Finding:
         num = len(self.history.times)
@@ -327,6 +344,5 @@ class GradientMonitor(Monitor):
             super()._look_if_affordable(trainer, pl_module, **settings)
 
 
-def has_diverged(module: LightningModule) -> bool:
-    """Return whether a trainable weight is not finite; a collective if weights are sharded."""
-    return not all(full_tensor(p.isfinite().all()) for p in module.parameters() if p.requires_grad)
+def _describe_trouble(trouble: Trouble) -> str:
+    return f"At step {trouble.step} nothing could be measured, because {trouble.reason}."

@@ -25,6 +25,7 @@ from lightning_sgd._run._message import detail
 from lightning_sgd._run.finding import (
     CUSTOM,
     Finding,
+    diverged,
     full_text,
     with_advice,
     with_caveat,
@@ -40,6 +41,7 @@ from lightning_sgd._run.worker_results import WorkerResults
 from lightning_sgd._tensors._rendezvous import meet
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd.callbacks._monitoring import messages
+from lightning_sgd.callbacks._monitoring.divergence import has_nan_weights
 from lightning_sgd.callbacks._monitoring.figures import Logged, draw_logged, publish_if_possible
 from lightning_sgd.callbacks._monitoring.guarded_callback import GuardedCallback
 from lightning_sgd.callbacks._monitoring.look_schedule import NUM_PARTS, LookKind, LookSchedule
@@ -77,6 +79,8 @@ class Monitor(GuardedCallback):
     """Whether it runs the module on extra batches, and so needs to observe the real steps."""
     _described: Sequence[Finding] = ()
     """The findings whose text an override has asked for."""
+    _is_interrupted = False
+    """Whether an exception has ended the run, so that other ranks may be gone."""
 
     def __init__(
         self,
@@ -139,6 +143,10 @@ class Monitor(GuardedCallback):
     def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Return at least one finding; called on all ranks."""
         raise NotImplementedError  # not abstract: a user's subclass overrides `describe_end`
+
+    def _find_warnings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+        """Return the warnings that cannot wait for the end; called after each measurement, on rank 0 alone."""
+        return []
 
     def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return what is going to be measured, to begin the start message."""
@@ -256,6 +264,8 @@ class Monitor(GuardedCallback):
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Clear an earlier fit, unless this one resumes from a checkpoint."""
         self._clear_findings(trainer)
+        self._is_interrupted = False
+        self._is_final = False
         if not self._restored:
             self.schedule.reset()
             self._last_count, self._last_kind, self._seconds_before = None, None, 0.0
@@ -390,7 +400,7 @@ class Monitor(GuardedCallback):
     def _why_too_few(self, trainer: Trainer, enough: int) -> tuple[str, str]:
         """Return words that follow the length of the run, and the settings that give enough measurements, if any."""
         steps = self._num_steps_watched(trainer)
-        if steps < enough:
+        if steps < enough or self._is_interrupted:
             return "", ""
         reason = ""
         settings = []
@@ -413,6 +423,36 @@ class Monitor(GuardedCallback):
             was_warned = self._warning == messages.describe_obstacle(obstacle)
             return [messages.idle_finding(obstacle, was_warned)], ""
         return self._closing_findings(trainer, pl_module), self.publish(trainer)
+
+    def _findings_so_far(self, trainer: Trainer) -> list[Finding]:
+        """Leave out a user's ``describe_end``, which may communicate."""
+        self._is_interrupted = True
+        if self._guard.cause:
+            return []
+        module = trainer.lightning_module
+        try:
+            findings = self._interpret_so_far(trainer, module)
+        except NotImplementedError:  # a user's monitor has only `describe_end`
+            findings = []
+        is_known = any(each.code == "diverged" for each in findings)
+        if is_known or not (self.measures_weights and has_nan_weights(module)):
+            return findings
+        # The measurements are older than the divergence, so that only their warnings hold.
+        step = trainer.global_step
+        finding = diverged(f"training diverged by step {step}: weights are NaN.", step=step)
+        return [finding, *(each for each in findings if each.severity == "warning")]
+
+    def _interpret_so_far(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+        """Return the findings after an exception; a monitor whose ``_make_findings`` communicates overrides this."""
+        if not self._last_values:
+            return []
+        return self._make_findings(trainer, pl_module)
+
+    def _warn_of_findings(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        # After the final measurement, the closing message follows.
+        if trainer.is_global_zero and not self._is_final:
+            for finding in self._find_warnings(trainer, pl_module):
+                self._warn_now(trainer, finding)
 
     def _closing_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         if has_override(self, "describe_end", "too_few"):
@@ -556,6 +596,7 @@ class Monitor(GuardedCallback):
         self._log(trainer, values, num_uncounted)
         self._charge(trainer, kind, count, time.perf_counter() - begin)
         self._measured_at, self._last_count, self._last_kind = step, count, kind
+        self._warn_of_findings(trainer, pl_module)
 
     def _was_partial(self) -> bool:
         """Return whether the last measurement was too small to stand as the final one."""

@@ -114,6 +114,10 @@ class StepMonitor(GradientMonitor):
             warn_no_effect(f"{type(self).__name__} is idle: it has no result, because {reason}.")
         return super()._conclude(trainer, pl_module)
 
+    def _interpret_so_far(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+        self._can_take_passes = self.collector.obstacle(trainer, pl_module) is None
+        return super()._interpret_so_far(trainer, pl_module)
+
     def steps_between_looks(self, trainer: Trainer) -> float:
         """Return the interval in optimizer steps, also to an earlier callback's startup checks."""
         if not self._uses_collector and self._last_count is None:

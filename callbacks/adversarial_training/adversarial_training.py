@@ -378,6 +378,9 @@ class AdversarialTraining(Reporter, TrainerCallback):
         )
         return settings + f"; {cost}" + detail(notes) + "."
 
+    def _findings_so_far(self, trainer: Trainer) -> list[Finding]:
+        return [self._conclusion()] if self.validations else []
+
     def _conclusion(self) -> Finding:
         if not self.validations:
             return result(

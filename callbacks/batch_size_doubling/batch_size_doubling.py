@@ -23,7 +23,7 @@ from lightning_sgd._inputs.validation import (
 from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._run._message import detail
-from lightning_sgd._run.finding import result
+from lightning_sgd._run.finding import Finding, result
 from lightning_sgd._run.length import count_steps
 from lightning_sgd._run.log import log_metrics
 from lightning_sgd._run.preflight import preflight
@@ -339,14 +339,19 @@ class BatchSizeDoubling(Reporter, TrainerCallback):
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Restore the settings of the trainer, and announce how many steps were saved."""
         self._release(trainer)
-        steps = f"{self._num_steps} steps instead of {self._num_plain} at the initial batch size"
-        last = f"the final batch had {self.batch_size} samples"
         advice = None
         if self._factor == 1 and self.when == "planned" and self.plan is None:
             advice = (
                 f"The batch size never grew: check `every_n_{self.unit}s` and `max_batch_size`."
             )
-        report_findings(trainer, self, [result(f"{steps}; {last}.", action=advice)])
+        report_findings(trainer, self, [result(self._describe_steps(), action=advice)])
+
+    def _findings_so_far(self, trainer: Trainer) -> list[Finding]:
+        return [result(self._describe_steps())]
+
+    def _describe_steps(self) -> str:
+        steps = f"{self._num_steps} steps instead of {self._num_plain} at the initial batch size"
+        return f"{steps}; the final batch had {self.batch_size} samples."
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException

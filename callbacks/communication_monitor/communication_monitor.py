@@ -18,7 +18,8 @@ from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
 from lightning_sgd._run._message import detail
 from lightning_sgd._run.finding import Finding, with_advice, with_details
-from lightning_sgd._run.log import log_folder, reporting, save_file
+from lightning_sgd._run.folders import log_folder
+from lightning_sgd._run.log import publish_file, reporting
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._system.terminal import printable
 from lightning_sgd._tensors.distributed import gather_numbers, gather_texts
@@ -351,6 +352,13 @@ class CommunicationMonitor(Monitor):
             finding = with_details(finding, traffic)
         return [with_details(finding, self._describe_distance(trainer))]
 
+    def _interpret_so_far(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+        """Return the traffic up to the last measurement. Step times and advice take collectives."""
+        if not self.num_steps:
+            return []
+        finding = Finding(severity="info", code="step_time", summary=self._describe_traffic())
+        return [with_details(finding, self._describe_distance(trainer))]
+
     def _describe_traffic(self) -> str:
         means = per_step(*as_traffic(mean_row(self.ranks), self.num_steps))
         parts = [
@@ -384,7 +392,7 @@ class CommunicationMonitor(Monitor):
         name = f"communication{self._instance(trainer).suffix}.md"
         with reporting(trainer, f"{name} cannot be written to {folder}"):
             table = f"{self.table()}\n".encode()
-            said = f" Table: {save_file(folder, name, table)}"
+            said = f" Table: {publish_file(trainer, folder, name, table)}"
         return said  # noqa: RET504  # the block before may end early
 
     def table(self) -> str:

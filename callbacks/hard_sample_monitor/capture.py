@@ -125,18 +125,32 @@ class LossCapture:
 
     def end_batch(self) -> None:
         """Keep the losses of the batch."""
-        traced, found = self._current, self._found
+        indices, found = self._indices(), self._found
         self._current = self._found = None
-        if traced is None or traced.indices is None or found is None or found.scores is None:
+        if indices is None or found is None or found.scores is None:
             return
         losses = found.scores
         labels, predictions = found.classified or (None, None)
         if labels is None or predictions is None:
             labels = predictions = torch.full_like(losses, -1, dtype=torch.int64)
-        order = traced.rows.order
-        indices = traced.indices if order is None else traced.indices[list(order)]
         visits = Visits(indices, losses, labels, predictions, found.contributions)
         self.visits[self._trainer.fit_loop.total_batch_idx] = visits
+
+    def pending_losses(self) -> dict[int, tuple[Indices, Tensor]]:
+        """Return indices and losses by batch, of ``visits`` and of a batch that an exception has cut short."""
+        pending = {number: (each.indices, each.losses) for number, each in self.visits.items()}
+        losses = self.listener.take_failures() if self._found is None else self._found.scores
+        if losses is not None and (indices := self._indices()) is not None:
+            pending[self._trainer.fit_loop.total_batch_idx] = indices, losses
+        return pending
+
+    def _indices(self) -> Indices | None:
+        """Return the samples of the current batch in the order of its rows."""
+        traced = self._current
+        if traced is None or traced.indices is None:
+            return None
+        order = traced.rows.order
+        return traced.indices if order is None else traced.indices[list(order)]
 
     def close(self) -> None:
         """Remove the patches."""

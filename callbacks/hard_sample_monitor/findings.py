@@ -9,7 +9,7 @@ import numpy as np
 from lightning.pytorch import Trainer
 
 from lightning_sgd._capture.row_values import as_array
-from lightning_sgd._run.finding import Finding
+from lightning_sgd._run.finding import Finding, sentences
 from lightning_sgd._run.log import reporting
 from lightning_sgd._tensors.batches import leaves
 from lightning_sgd.callbacks._monitoring.origins import Samples, describe_classes, loading
@@ -32,7 +32,7 @@ def failed_samples(trainer: Trainer, table: SampleTable) -> tuple[list[int], boo
 
 def judge_scores(trainer: Trainer, table: SampleTable) -> list[Finding]:
     """Return the samples whose loss was not finite, and then what the ranking shows."""
-    findings = [_find_failures(trainer, table)] if table.failures else []
+    findings = [find_failures(trainer, table)] if table.failures else []
     if not _is_short(table):
         return findings + _judge_ranking(trainer, table)
     if findings:  # training for longer would not help
@@ -48,7 +48,27 @@ def judge_scores(trainer: Trainer, table: SampleTable) -> list[Finding]:
     return [finding]
 
 
-def _find_failures(trainer: Trainer, table: SampleTable) -> Finding:
+def find_failures_of_rank(trainer: Trainer, table: SampleTable) -> Finding:
+    """Name the samples that have failed on this rank, unless the NaN may have come from another."""
+    finding = find_failures(trainer, table)
+    if trainer.world_size == 1:
+        return finding
+    rank = trainer.global_rank
+    batch = finding.values["batch"]
+    finding = replace(finding, values={**finding.values, "rank": rank})
+    if finding.values["is_corrupt"] or table.last_sound >= batch:
+        return replace(finding, summary=f"on rank {rank}, {finding.summary}")
+    return replace(
+        finding,
+        code="diverged",
+        summary=f"training diverged: no loss of rank {rank} is finite from batch {batch} on.",
+        action="Check the data of the rank that failed first, or lower the learning rate.",
+        details=sentences(f"On this rank, {finding.summary}", finding.details),
+    )
+
+
+def find_failures(trainer: Trainer, table: SampleTable) -> Finding:
+    """Name the samples whose loss was not finite, of which there is at least one."""
     named, is_corrupt = failed_samples(trainer, table)
     samples = Samples.locate(trainer, named)
     noun = "index" if len(named) == 1 else "indices"

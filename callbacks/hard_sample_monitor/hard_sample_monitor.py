@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import asdict
 from typing import Any, ClassVar
@@ -22,7 +23,11 @@ from lightning_sgd.callbacks._monitoring.messages import idle_finding
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.callbacks._monitoring.origins import assuming_random_labels
 from lightning_sgd.callbacks.hard_sample_monitor.capture import LossCapture, capture_obstacle
-from lightning_sgd.callbacks.hard_sample_monitor.findings import judge_scores
+from lightning_sgd.callbacks.hard_sample_monitor.findings import (
+    find_failures,
+    find_failures_of_rank,
+    judge_scores,
+)
 from lightning_sgd.callbacks.hard_sample_monitor.outputs import publish
 from lightning_sgd.callbacks.hard_sample_monitor.table import SampleTable, exchange
 from lightning_sgd.callbacks.priority_sampling import PrioritySampling
@@ -41,8 +46,8 @@ class HardSampleMonitor(Monitor):
     is bitwise identical, except that a compiled loss gets a graph break. The closing message names the samples to
     inspect, first those whose loss is not finite. It says if a class is hard as a whole, or the run too short to tell.
 
-    :attr:`scores` has one score per index of the training data set. At the end, ``hard_samples.csv`` in the log
-    directory lists all samples, hardest first, ``hard_samples.pt`` holds the same as tensors, and ``lightning-sgd
+    :attr:`scores` has one score per index of the training data set. At the end, ``hard_samples.csv`` in the run's
+    folder lists all samples, hardest first, ``hard_samples.pt`` holds the same as tensors, and ``lightning-sgd
     report`` shows the 32 hardest with their image or text, label and prediction. The training data must come from one
     ``DataLoader`` over a map-style data set, with any sampler; otherwise the monitor warns and stays idle.
 
@@ -80,6 +85,8 @@ class HardSampleMonitor(Monitor):
         "hard_samples/max_score",
     )
     measures_weights: ClassVar[bool] = False
+    _failed_capture: LossCapture | None = None
+    """From an exception until the findings are made, with the losses that were not exchanged."""
 
     def __init__(
         self,
@@ -121,11 +128,13 @@ class HardSampleMonitor(Monitor):
             )
         self._release()
         self._capture = LossCapture(trainer, pl_module)
+        self._failed_capture = None
         self._has_trained = self._has_warned = False
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Check the data, and print the start message."""
         self._check_data(trainer)
+        self._share_folder(trainer)
         if self._capture is not None:
             self._capture.listener.checks.history = deepcopy(self._loss_history)
         super().on_train_start(trainer, pl_module)
@@ -157,6 +166,7 @@ class HardSampleMonitor(Monitor):
         if (trainer.fit_loop.total_batch_idx + 1) % EXCHANGE_EVERY == 0:
             self._exchange(trainer)
         super().on_train_batch_end(trainer, pl_module, *args, **kwargs)
+        self._warn_of_findings(trainer, pl_module)  # a checkpoint exchanges losses, too
 
     def on_save_checkpoint(
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
@@ -171,11 +181,12 @@ class HardSampleMonitor(Monitor):
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
     ) -> None:
         """Remove the patches. A checkpoint must not wait for ranks that may be gone."""
-        try:
-            if trainer.world_size == 1:
+        if trainer.world_size == 1:
+            with suppress(Exception):  # the device may have failed, which the original error says
                 self._exchange(trainer)
-        finally:  # the device may have failed
-            self._release()
+        if trainer.interrupted and self._is_running:
+            self._failed_capture = self._capture
+        self._release()
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Remove the patches."""
@@ -220,19 +231,42 @@ class HardSampleMonitor(Monitor):
     def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Say which samples to inspect, and what makes the ranking doubtful."""
         table = self._table
+        capture = self._capture or self._failed_capture
         finding, *others = judge_scores(trainer, table)
         if (scored := int(table.counts.count_nonzero()) / len(table.counts)) < 0.995:
             add = with_details if table.failures else with_caveat
             finding = add(finding, f"{scored:.0%} of the samples were scored.")
         if num := table.num_not_finite:
             finding = with_details(finding, f"{num} losses were not finite, and are left out.")
-        if self._capture is not None and self._capture.left_out:  # a warning has said so
-            finding = with_details(finding, f"The scores leave out {self._capture.left_out}.")
-        if self._capture is not None and self._capture.assumed_order:
+        if capture is not None and capture.left_out:  # a warning has said so
+            finding = with_details(finding, f"The scores leave out {capture.left_out}.")
+        if capture is not None and capture.assumed_order:
             finding = with_caveat(finding, "Assumes `collate_fn` keeps the order.")
         if table.num_relabeled and not table.has_changing_classes:
             finding = assuming_random_labels(finding)
         return [finding, *others]
+
+    def _find_warnings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+        if not self._table.failures or self._has_warned_of("non_finite_loss"):
+            return []
+        return [find_failures(trainer, self._table)]
+
+    def _interpret_so_far(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+        """Judge the scores as of the last exchange."""
+        if trainer.world_size == 1:  # a spawned rank has had no `on_exception`
+            self._exchange(trainer)
+        if not (self._table.counts.any() or self._table.failures):
+            return []
+        return self._make_findings(trainer, pl_module)
+
+    def _findings_of_rank(self, trainer: Trainer) -> list[Finding]:
+        """Name the samples that have failed since the last exchange, also in a step that has raised."""
+        capture = self._capture or self._failed_capture
+        self._failed_capture = None
+        if capture is None or self._unsupported or self._table.is_ruined:
+            return []
+        table = self._table.with_failures_of(capture.pending_losses())
+        return [find_failures_of_rank(trainer, table)] if table.failures else []
 
     def reset(self) -> None:
         """Clear the scores."""
@@ -252,7 +286,7 @@ class HardSampleMonitor(Monitor):
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave out the patches of the running ``fit``."""
-        return {**self.__dict__, "_capture": None}
+        return {**self.__dict__, "_capture": None, "_failed_capture": None}
 
     def _release(self) -> None:
         if self._capture is not None:

@@ -17,7 +17,9 @@ from lightning.pytorch import Trainer
 from torch import Tensor
 
 from lightning_sgd._capture.row_values import as_array
-from lightning_sgd._run.log import log_folder, reporting, save_file
+from lightning_sgd._run.folders import log_folder, save_file
+from lightning_sgd._run.log import reporting, upload
+from lightning_sgd._run.trackers import Tracker
 from lightning_sgd._system.commands import HARD_SAMPLES
 from lightning_sgd._system.terminal import printable
 from lightning_sgd._tensors.batches import leaves
@@ -34,6 +36,13 @@ if TYPE_CHECKING:
 
 STEM, NUM_SHOWN, NUM_COLUMNS = "hard_samples", 32, 8
 MAX_TEXT, ROWS_PER_WRITE = 400, 10_000
+# Inches for each sample in the figure.
+CELL_WIDTH = 1.3
+CELL_HEIGHT = 1.9
+CAPTION_HEIGHT = 0.65
+IMAGE_SIZE = 1.2
+MAX_UPLOAD = 50_000_000
+"""Bytes of the table that a tracker gets: more than a million rows, without paths."""
 
 
 @dataclass(slots=True)
@@ -59,6 +68,7 @@ def publish(trainer: Trainer, table: SampleTable, save_figure: bool, suffix: str
         first, _ = failed_samples(trainer, table)
         with reporting(trainer, f"{stem}.csv and {stem}.pt cannot be written to {folder}"):
             said = _write_scores(table, folder, origins, first, suffix)
+            upload(trainer, partial(_send_scores, folder, stem))
         with reporting(trainer, "The hardest samples cannot be shown"):
             samples = _hardest(trainer, table, origins, first)
             rows = [[_index(x), f"{x.score:.3g}", x.label, x.prediction, x.text] for x in samples]
@@ -103,6 +113,16 @@ def _write_scores(
     with files.open(f"{stem}.pt", "wb") as file:
         torch.save(columns, file)
     return f" All scores: {stem}.csv"
+
+
+def _send_scores(folder: str, stem: str, tracker: Tracker) -> None:
+    """Hand the table to a tracker; of a huge one only the first rows, since the other ranks wait."""
+    if not tracker.takes_files:
+        return
+    with get_filesystem(folder).open(f"{folder.rstrip('/')}/{stem}.csv", "rb") as file:
+        content = file.read(MAX_UPLOAD) + file.readline()
+        is_whole = not file.read(1)
+    tracker.add_file(f"{stem}.csv" if is_whole else f"{stem}_first_rows.csv", content)
 
 
 def _lines(*columns: NDArray[Any]) -> bytes:
@@ -181,16 +201,30 @@ def _image(item: Any) -> NDArray[Any] | None:
 def _draw(samples: list[Sample]) -> Figure:
     from matplotlib.figure import Figure
 
-    num_rows = math.ceil(len(samples) / NUM_COLUMNS)
-    figure = Figure(figsize=(1.3 * NUM_COLUMNS, 1.9 * num_rows), layout="constrained")
-    for place, sample in enumerate(samples, start=1):
-        axes = figure.add_subplot(num_rows, NUM_COLUMNS, place)
+    width = CELL_WIDTH * NUM_COLUMNS
+    height = CELL_HEIGHT * math.ceil(len(samples) / NUM_COLUMNS)
+    figure = Figure(figsize=(width, height))
+    # One `Axes`, measured in inches: creating and laying out one for each sample is slow.
+    axes = figure.add_axes((0, 0, 1, 1))
+    axes.set_axis_off()
+    for place, sample in enumerate(samples):
         assert sample.image is not None
-        axes.imshow(sample.image, cmap="gray", vmin=0, vmax=1)
-        classes = (
-            f"\nlabel {sample.label:.14}\npredicted {sample.prediction:.12}" if sample.label else ""
-        )
-        index = sample.index if sample.original < 0 else sample.original
-        axes.set_title(f"#{index}\nloss {sample.score:.3g}{classes}", fontsize=8, parse_math=False)
-        axes.set_axis_off()
+        row, column = divmod(place, NUM_COLUMNS)
+        center = (column + 0.5) * CELL_WIDTH
+        top = row * CELL_HEIGHT + CAPTION_HEIGHT
+        rows, columns = sample.image.shape[:2]
+        pixel = IMAGE_SIZE / max(rows, columns)
+        extent = center - columns * pixel / 2, center + columns * pixel / 2, top + rows * pixel, top
+        axes.imshow(sample.image, cmap="gray", vmin=0, vmax=1, extent=extent)
+        caption = _caption(sample)
+        axes.text(center, top - 0.04, caption, ha="center", va="bottom", size=8, parse_math=False)
+    axes.set(xlim=(0, width), ylim=(height, 0))
     return figure
+
+
+def _caption(sample: Sample) -> str:
+    index = sample.index if sample.original < 0 else sample.original
+    lines = [f"#{index}", f"loss {sample.score:.3g}"]
+    if sample.label:
+        lines += [f"label {sample.label:.14}", f"predicted {sample.prediction:.12}"]
+    return "\n".join(lines)

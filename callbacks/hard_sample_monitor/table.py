@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -18,6 +18,8 @@ from lightning_sgd.callbacks.hard_sample_monitor.capture import Visits
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
+
+    from lightning_sgd.sampling.sum_tree import Indices
 
 MAX_FAILURES = 1024
 _CORRECTION = -2
@@ -81,6 +83,18 @@ class SampleTable:
         early = [index for index, number in self.failures.items() if number <= until]
         return [index for index in early if not self.counts[index]] or early
 
+    def with_failures_of(self, pending: Mapping[int, tuple[Indices, Tensor]]) -> SampleTable:
+        """Return a view of this table that has only the new failures among the indices and losses of some batches."""
+        view = replace(self, failures={}, last_sound=-1)
+        for number, (indices, losses) in pending.items():
+            has_failed = _has_failed(losses.cpu().numpy())
+            if not has_failed.all():
+                view.last_sound = number
+            for index in indices[has_failed].tolist():
+                if index not in self.failures and len(view.failures) < MAX_FAILURES:
+                    view.failures.setdefault(index, number)
+        return view
+
     def ranking(self, limit: int | None = None, first: Sequence[int] = ()) -> Tensor:
         """Return ``first``, then the indices by descending score, and without a limit also those without a score."""
         keys = self.scores.neg_().numpy()  # NumPy sorts NaN last
@@ -124,7 +138,7 @@ class SampleTable:
         rows = rows[rows[:, 0].argsort(kind="stable")]
         losses = _floats(rows[:, 2])
         is_finite = np.isfinite(losses)
-        has_failed = ~is_finite & (losses != UNKNOWN)
+        has_failed = _has_failed(losses)
         self.num_not_finite += int(has_failed.sum())
         self.last_sound = int(rows[~has_failed, 0].max(initial=self.last_sound))
         for number, index in rows[has_failed, :2].tolist():
@@ -152,6 +166,11 @@ class SampleTable:
             self.contributions = self.sums.new_zeros(len(self.sums), width)
         if width:
             np.add.at(self.contributions.numpy(), indices, terms)
+
+
+def _has_failed(losses: NDArray[np.float32]) -> NDArray[np.bool_]:
+    has_failed: NDArray[np.bool_] = ~np.isfinite(losses) & (losses != UNKNOWN)
+    return has_failed
 
 
 def _floats(bits: NDArray[np.int64]) -> NDArray[np.float32]:

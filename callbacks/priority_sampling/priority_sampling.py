@@ -21,7 +21,7 @@ from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._lightning.loops import discard_train_dataloader
 from lightning_sgd._lightning.patches import Patches
-from lightning_sgd._run.finding import result
+from lightning_sgd._run.finding import Finding, result
 from lightning_sgd._run.length import num_training_epochs, num_training_steps, run_progress
 from lightning_sgd._run.log import is_log_due, log_metrics
 from lightning_sgd._run.observer import observe
@@ -339,6 +339,8 @@ class PrioritySampling(Reporter, TrainerCallback):
             values |= self._values_of_epoch(trainer)
         if values:
             log_metrics(trainer, values, num_uncounted=1)
+        if divergence := self._running.find_divergence():
+            self._store_warnings(trainer, [divergence])
         if self._running.sampler.num_not_finite and not self._warned:
             self._warned = True
             rank_zero_warn(
@@ -357,6 +359,9 @@ class PrioritySampling(Reporter, TrainerCallback):
                 log_metrics(trainer, self._shares(self._running.spread()))
             figure = self._save_figure(trainer)
             report_findings(trainer, self, self._running.make_findings(), files=figure)
+
+    def _findings_so_far(self, trainer: Trainer) -> list[Finding]:
+        return self._running.make_findings()
 
     def on_save_checkpoint(
         self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]

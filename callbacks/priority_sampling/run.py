@@ -23,7 +23,7 @@ from lightning_sgd._capture.step_scores import StepScores
 from lightning_sgd._capture.torch_internals import capture_obstacle
 from lightning_sgd._capture.transfer import BatchTransfer
 from lightning_sgd._inputs.validation import warn_at_user_line
-from lightning_sgd._run.finding import Finding, capitalized, diverged, with_advice
+from lightning_sgd._run.finding import Finding, capitalized, diverged, with_advice, with_details
 from lightning_sgd._tensors.batches import clone_batch
 from lightning_sgd._tensors.devices import to_host
 from lightning_sgd._tensors.distributed import gather_numbers
@@ -316,9 +316,8 @@ class PriorityRun:
     def make_findings(self) -> list[Finding]:
         """Report how concentrated sampling was, and which samples and classes are hardest."""
         finding = self._judge_draws()
-        if self._has_diverged:
-            summary = "training diverged: no score of the last batch is finite."
-            return [diverged(summary, details=capitalized(finding.summary))]
+        if divergence := self.find_divergence():
+            return [with_details(divergence, capitalized(finding.summary))]
         table = self.sampler.table
         classes = torch.from_numpy(self.classes)
         scores = self.token_losses
@@ -335,6 +334,12 @@ class PriorityRun:
             severity="info", code="hard_class", summary=summary, values={"classes": hard}
         )
         return [finding, hard_class]
+
+    def find_divergence(self) -> Finding | None:
+        """Return that no score is finite any more, if so."""
+        if not self._has_diverged:
+            return None
+        return diverged("training diverged: no score of the last batch is finite.")
 
     def _judge_draws(self) -> Finding:
         spread = self.spread()

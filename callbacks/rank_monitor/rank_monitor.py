@@ -20,12 +20,11 @@ from lightning_sgd._inputs.validation import (
     NoEffectWarning,
     expect,
     expect_switch,
-    warn_at_user_line,
     warn_outside_intended_use,
 )
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._run._message import detail
-from lightning_sgd._run.finding import Finding, full_text, with_caveat, with_details
+from lightning_sgd._run.finding import Finding, with_caveat, with_details
 from lightning_sgd._run.length import steps_per_batch
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._tensors.distributed import reduce_sum
@@ -444,13 +443,10 @@ class RankMonitor(Monitor):
         return values if again else values | self._bounds(table)
 
     def _record_features(self, trainer: Trainer) -> dict[str, float]:
-        """Measure what was observed, warn of a new collapse, and return the values to log."""
-        is_known = self._is_final or find_collapse(self._features.latest())
+        """Measure what was observed, and return the values to log."""
         if not (self.measure_features and self._features.measure(trainer, self._is_final)):
             return {}
         latest = self._features.latest()
-        if (found := find_collapse(latest)) and trainer.is_global_zero and not is_known:
-            warn_at_user_line(f"RankMonitor found that {full_text([found])}")
         values = {"rank/num_collapsed": float(sum(each.since >= 0 for each in latest.values()))}
         for key in EXTREMES:
             known = {name: x for name, each in latest.items() if (x := getattr(each, key)) >= 0}
@@ -544,6 +540,14 @@ class RankMonitor(Monitor):
             verdict = with_details(verdict, f"In the {where}, {history.describe(names, end)}.")
         verdict = with_details(verdict, describe_extremes(latest, step, end))
         return [self._with_too_few(verdict, trainer, num_looks), *findings]
+
+    def _find_warnings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+        """Return a divergence or a collapse. Vanished matrices may yet grow."""
+        problems = (
+            find_diverged_matrices(self.history, self._names),
+            find_collapse(self._features.latest()),
+        )
+        return [each for each in problems if each]
 
     def _judge_adapters(self, adapters: dict[int, AdapterRank], step: int) -> Finding | None:
         if not adapters:

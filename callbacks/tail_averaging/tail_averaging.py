@@ -28,6 +28,7 @@ from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._lightning.loops import before_end_hooks
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._run.finding import Finding, result
 from lightning_sgd._run.length import num_training_steps
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.protocols import HasReplicas, SharesWeights
@@ -328,6 +329,11 @@ class TailAveraging(Reporter, TrainerCallback):
         holders += " and its checkpoints" if holders and self._saves_average(trainer) else ""
         finding = judge_average(self._weights, first, trainer.global_step, holders)
         report_findings(trainer, self, [finding])
+
+    def _findings_so_far(self, trainer: Trainer) -> list[Finding]:
+        if not (num_updates := self._weights.num_updates):
+            return []
+        return [result(f"average of {count_iterates(num_updates)} so far.")]
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Leave the average to the process that started this one."""

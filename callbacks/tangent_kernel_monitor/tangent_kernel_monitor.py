@@ -324,11 +324,8 @@ class TangentKernelMonitor(Monitor):
             return [
                 self._with_too_few(not_measured("no error was measured."), trainer, self._num_looks)
             ]
-        if not math.isfinite(now.residual):
-            summary = (
-                f"training diverged: at step {now.time} the outputs of the network were not finite."
-            )
-            return [diverged(summary, details=few, step=now.time)]
+        if warnings := self._find_warnings(trainer, pl_module):
+            return [with_details(each, few) for each in warnings]
         begin = f"at step {now.time} the residual is {now.residual:.3g}"
         if not now.residual:
             return [result(f"at step {now.time} nothing is left to learn.", details=few)]
@@ -356,6 +353,15 @@ class TangentKernelMonitor(Monitor):
             finding = result(f"{begin}. {limit}", action="Lower the learning rate.")
             return [with_details(finding, forecast, few)]
         return [result(f"{begin}; {forecast}", details=sentences(limit, few))]
+
+    def _find_warnings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+        now = self.last
+        if now is None or math.isfinite(now.residual):
+            return []
+        summary = (
+            f"training diverged: at step {now.time} the outputs of the network were not finite."
+        )
+        return [diverged(summary, step=now.time)]
 
     def obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
         """Return the reason why nothing can be measured; ``None`` if there is none."""

@@ -23,7 +23,7 @@ from lightning_sgd._inputs.validation import (
 from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._run._message import detail
-from lightning_sgd._run.finding import result
+from lightning_sgd._run.finding import Finding, result
 from lightning_sgd._run.log import is_log_due, log_metrics, logger_names
 from lightning_sgd._run.observer import observe
 from lightning_sgd._run.preflight import preflight
@@ -255,7 +255,7 @@ class WeightRescaling(Reporter, TrainerCallback):
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Detach from the optimizers, and announce how often norms were set."""
-        times = "once" if self._num_times == 1 else f"{self._num_times} times"
+        times = self._describe_times()
         advice = None
         if self._first_norm is not None and (found := self._norms_and_rates()):
             last, _ = _geometric_means(found)
@@ -270,6 +270,14 @@ class WeightRescaling(Reporter, TrainerCallback):
             )
         self._release()
         report_findings(trainer, self, [result(said, action=advice)])
+
+    def _findings_so_far(self, trainer: Trainer) -> list[Finding]:
+        if not self._num_times:
+            return []
+        return [result(f"the weights were rescaled {self._describe_times()}.")]
+
+    def _describe_times(self) -> str:
+        return "once" if self._num_times == 1 else f"{self._num_times} times"
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException

@@ -153,6 +153,7 @@ class LossListener:
         self._has_begun = False
         # Weights must reach a term in the step in which it first appears.
         self._blocks = PlainBlocks(module, skips_blocks=score is None)
+        self._unfinished: LossRecorder | None = None  # of a step that runs, or has raised
         self._reads_graph: bool | None = None
         self._logged: frozenset[int] | None = frozenset()
         """Loss calls of the last step that were only logged; ``None`` if that changes from step to step."""
@@ -193,8 +194,10 @@ class LossListener:
             self._blocks.patch(patches, recorder.trace, is_due)
             if is_manual:
                 patches.wrap(trainer.strategy, "backward", backward)
+            self._unfinished = recorder if score is None else None
             with recording(recorder), LossInterceptor(recorder, finish if is_manual else None):
                 output = step(batch)
+            self._unfinished = None
         if not is_manual or (is_trial and not found.has_loss):
             finish(loss_of(output))
         if score is None and not found.has_loss:
@@ -207,6 +210,11 @@ class LossListener:
                 self._logged = unreached if logged <= unreached else None
                 found.was_missed = not logged.isdisjoint(found.reached)
         return found, output
+
+    def take_failures(self) -> Tensor | None:
+        """Return :meth:`LossRecorder.failures` of a step that has raised, if there is one."""
+        recorder, self._unfinished = self._unfinished, None
+        return None if recorder is None else recorder.failures()
 
     def _finish(self, recorder: LossRecorder, found: StepScores, is_trial: bool, loss: Any) -> None:
         """Check a loss, score its samples, and prepare its backward pass."""

@@ -28,7 +28,7 @@ from torch.multiprocessing.spawn import ProcessExitedException
 from lightning_sgd._lightning.bases import in_both_packages
 from lightning_sgd._lightning.loops import progress_trackers
 from lightning_sgd._lightning.model_parallel import materialize
-from lightning_sgd._lightning.namespaces import copies, is_instance, matching
+from lightning_sgd._lightning.namespaces import is_instance, matching
 from lightning_sgd._lightning.patches import Patches, assign, require
 from lightning_sgd._lightning.signals import EXIT_CODE, mark_sigterm_received, sigterm_exception
 from lightning_sgd._tensors.shards import full_tensor, is_sharded
@@ -147,16 +147,30 @@ def _run_until_signal(
 ) -> Any:
     try:
         return run(*args, **kwargs)
-    except (*copies(SIGTERMException), KeyboardInterrupt, Exception) as error:
+    except BaseException as error:
+        if not _is_stop(trainer, error):
+            raise
         if isinstance(error, Exception):
-            # A single rank needs nobody to save, even if the signal has made its data loader fail.
-            if trainer.world_size > 1 or not trainer.received_sigterm:
-                raise
             traceback.print_exc()
         matching(trainer, _interrupt)(trainer, error)
         require(trainer, "_teardown")()
         # After an exit code of 0, Lightning would wait for a result forever.
         raise SystemExit(1 if isinstance(error, KeyboardInterrupt) else EXIT_CODE) from None
+
+
+def _is_stop(trainer: Trainer, error: BaseException) -> bool:
+    if isinstance(error, Exception):
+        # A single rank needs nobody to save, even if the signal has made its data loader fail.
+        return trainer.world_size == 1 and trainer.received_sigterm
+    return is_instance(error, (SIGTERMException, KeyboardInterrupt))
+
+
+def calls_exception_hooks(trainer: Trainer, error: BaseException) -> bool:
+    """Return whether ``on_exception`` follows in this process. Lightning skips it in forked and spawned ranks."""
+    launcher = trainer.strategy.launcher
+    if isinstance(launcher, ProgressLauncher):
+        return _is_stop(trainer, error)
+    return not is_instance(launcher, _MultiProcessingLauncher)
 
 
 def outlive_children(strategy: Strategy) -> None:

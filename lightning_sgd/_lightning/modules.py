@@ -6,7 +6,7 @@ from typing import Any, cast
 
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.core.mixins.hparams_mixin import HyperparametersMixin
-from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
+from lightning.pytorch.loggers import CSVLogger, Logger, TensorBoardLogger
 
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import assign, require
@@ -38,6 +38,12 @@ def logs_hyperparameters(owner: HyperparametersMixin) -> bool:
 def logger_prefix(logger: CSVLogger) -> str:
     """Return the ``prefix`` that the logger was given."""
     return str(require(logger, "_prefix"))
+
+
+def prefixed_key(logger: Logger, key: str) -> str:
+    """Return a key as a logger with a ``prefix`` names its metrics."""
+    prefix = getattr(logger, "_prefix", "")
+    return f"{prefix}-{key}" if prefix else key
 
 
 def rename_logger(logger: CSVLogger | TensorBoardLogger, name: str) -> None:

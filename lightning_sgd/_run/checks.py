@@ -14,7 +14,6 @@ from lightning.fabric.plugins import TorchCheckpointIO
 from lightning.fabric.utilities.cloud_io import get_filesystem
 from lightning.fabric.utilities.exceptions import MisconfigurationException
 from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
-from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from lightning.pytorch.plugins import AsyncCheckpointIO
 from lightning.pytorch.trainer.states import TrainerFn
 from lightning.pytorch.utilities import rank_zero_info
@@ -22,13 +21,11 @@ from lightning.pytorch.utilities import rank_zero_info
 from lightning_sgd._inputs.validation import InputError, Words, expect
 from lightning_sgd._lightning.loops import data_source
 from lightning_sgd._lightning.namespaces import is_instance, matching
-from lightning_sgd._run.log import is_remote
+from lightning_sgd._run.folders import FILE_LOGGERS, is_remote
 from lightning_sgd._tensors.distributed import gather_texts
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
-
-FILE_LOGGERS = (CSVLogger, TensorBoardLogger)
 
 
 def check_data_loader(trainer: Trainer) -> None:

@@ -125,6 +125,20 @@ def full_text(findings: Sequence[Finding]) -> str:
     return sentences(*texts[:1], *map(capitalized, texts[1:]))
 
 
+def with_verdicts(findings: Sequence[Finding]) -> str:
+    """Return the severity, code, summary and action of each finding as one paragraph.
+
+    Example:
+        >>> with_verdicts([diverged("training diverged.", action="Stop.", details="It took 1 s.")])
+        '[warning, diverged] Training diverged. Stop.'
+    """
+    texts = (
+        sentences(f"[{x.severity}, {x.code}]", capitalized(x.summary), inline_action(x))
+        for x in findings
+    )
+    return sentences(*texts)
+
+
 def inline_action(finding: Finding) -> str:
     """Return the action as one line, with the setting to paste in backticks."""
     advice, _, setting = (finding.action or "").partition("\n")

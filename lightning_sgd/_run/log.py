@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 import platform
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict
 from datetime import datetime, timezone
@@ -16,9 +16,8 @@ from typing import Any, Literal
 from weakref import WeakKeyDictionary
 
 import torch
-from lightning.fabric.utilities.cloud_io import get_filesystem
 from lightning.pytorch import Trainer
-from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
+from lightning.pytorch.loggers import MLFlowLogger
 from lightning.pytorch.utilities import rank_zero_info
 from torch.nn.parameter import is_lazy
 
@@ -26,11 +25,20 @@ from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd._lightning.loops import is_accumulating, num_stepped_batches
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._run._message import advice_lines, closing_lines, is_verbose, start_line
-from lightning_sgd._run.finding import Finding, by_severity, capitalized, full_text, sentences
+from lightning_sgd._run.finding import (
+    Finding,
+    by_severity,
+    capitalized,
+    full_text,
+    sentences,
+    with_verdicts,
+)
+from lightning_sgd._run.folders import findings_folders, is_remote, save_file
 from lightning_sgd._run.instances import Instance
+from lightning_sgd._run.mlflow_keys import log_to_mlflow
+from lightning_sgd._run.rank_findings import rank_files
+from lightning_sgd._run.trackers import Tracker, tracker_of
 from lightning_sgd._system.commands import FINDINGS
-from lightning_sgd._system.files import atomic_path
-from lightning_sgd._tensors._rendezvous import collective
 
 PACKAGES = "lightning-sgd", "lightning", "torch", "torchmetrics", "numpy"
 
@@ -46,15 +54,39 @@ def announce_start(
     message: str,
     *,
     advice: Sequence[Finding] = (),
+    warnings: Sequence[Finding] = (),
     is_custom: bool = False,
 ) -> None:
-    """Print the essentials of a start message on rank 0, and store all of it for ``lightning-sgd report``."""
+    """Print the essentials of a start message on rank 0, and store all of it for ``lightning-sgd report``.
+
+    Args:
+        warnings: Those of the first measurement. They are not printed again.
+    """
     lines = [start_line(instance.name, message, is_custom=is_custom)]
     for finding in advice:
         lines += advice_lines(finding)
     text = sentences(str(message), capitalized(full_text(advice)))
-    _record_findings(trainer, instance, advice, note="")
+    record = _record(trainer)
+    is_first = record["run"].get("status") != "running"
+    if is_first:
+        _begin_run(trainer, record)
+    _record_findings(trainer, instance, [*advice, *warnings], note="")
     _announce(trainer, instance.name, "start", text, lines)
+    if is_first:
+        _upload_record(trainer, record)
+
+
+def _begin_run(trainer: Trainer, record: dict[str, Any]) -> None:
+    """Mark the run as running, and remove what an earlier ``fit`` has said of its end."""
+    record["run"]["status"] = "running"
+    for key in ("ended", "step", "error"):
+        record["run"].pop(key, None)
+    for messages in record["plugins"].values():
+        messages.pop("end", None)
+    for folder in record_folders(trainer):
+        with suppress(OSError):  # writing there fails next, with a warning
+            for file in rank_files(Path(folder)):
+                file.unlink()
 
 
 def announce_end(
@@ -79,6 +111,30 @@ def announce_end(
     _announce(trainer, instance.name, "end", text, closing_lines(instance.name, findings, files))
 
 
+def record_warnings(trainer: Trainer, instance: Instance, findings: Sequence[Finding]) -> None:
+    """Store and upload the findings of a plug-in while the run continues."""
+    record = _record(trainer)
+    record["plugins"].setdefault(instance.name, {})
+    _record_findings(trainer, instance, findings, note="")
+    _write(trainer, record)
+    if record["run"].get("status") == "running":  # else the start message follows
+        _upload_record(trainer, record)
+
+
+def record_outcome(trainer: Trainer, error: BaseException | None) -> None:
+    """Store how the run has ended, and upload its findings; nothing if no plug-in has started."""
+    record = _RECORDS.get(trainer)
+    if record is None or record["run"].get("status") != "running":
+        return
+    record["run"] |= {"status": "finished", "step": trainer.global_step, "ended": _now()}
+    if error is not None:
+        # Only the class: a message may quote data, and this goes to the trackers.
+        status = "failed" if isinstance(error, Exception) else "interrupted"
+        record["run"] |= {"status": status, "error": type(error).__name__}
+    _write(trainer, record)
+    _upload_record(trainer, record)
+
+
 def _record_findings(
     trainer: Trainer, instance: Instance, findings: Sequence[Finding], note: str
 ) -> None:
@@ -90,12 +146,12 @@ def _record_findings(
 def _announce(
     trainer: Trainer, name: str, moment: Literal["start", "end"], text: str, lines: list[str]
 ) -> None:
-    """Print the lines of a message, and store its text if the trainer has a CSV or TensorBoard logger."""
+    """Print the lines of a message, and store its text if the run has a folder."""
     if printed := f"{name}: {text}" if is_verbose() else "\n".join(lines):
         rank_zero_info(printed, extra={"moment": moment})
     record = _record(trainer)
     record["plugins"].setdefault(name, {})[moment] = text
-    record["run"] |= {f"{moment}ed": datetime.now(timezone.utc).isoformat(timespec="seconds")}
+    record["run"] |= {f"{moment}ed": _now()}
     _write(trainer, record)
 
 
@@ -112,7 +168,10 @@ def log_metrics(trainer: Trainer, values: Mapping[str, float], num_uncounted: in
     step = max(0, num_stepped_batches(trainer) + num_uncounted - 1)
     for logger in trainer.loggers:
         with reporting(trainer, f"{type(logger).__name__} failed to log metrics"):
-            logger.log_metrics(dict(values), step=step)
+            if is_instance(logger, MLFlowLogger):
+                log_to_mlflow(logger, values, step)
+            else:
+                logger.log_metrics(dict(values), step=step)
     keep_metrics(trainer, values)
 
 
@@ -148,32 +207,21 @@ def reporting(trainer: Trainer, failure: str) -> Iterator[None]:
         if failure not in warned:
             warned.add(failure)
             reason = " ".join(str(error).split())
-            warn_at_user_line(f"{failure}; training continues. {type(error).__name__}: {reason}")
+            effect = "" if trainer.interrupted else "; training continues"
+            warn_at_user_line(f"{failure}{effect}. {type(error).__name__}: {reason}")
 
 
-def log_folder(trainer: Trainer) -> str:
-    """Return the log directory or URL of this run. This is a collective: call it on all ranks."""
-    with collective():  # Lightning broadcasts `log_dir` from rank 0
-        return str(trainer.log_dir or trainer.default_root_dir)
+def publish_file(trainer: Trainer, folder: str, name: str, content: bytes) -> str:
+    """Hand a file to the trackers, save it, and return its path; to be called on rank 0."""
+    upload(trainer, lambda tracker: tracker.add_file(name, content))
+    return save_file(folder, name, content)
 
 
-def save_file(folder: str, name: str, content: bytes) -> str:
-    """Write a file atomically, creating its directory if needed, and return its path."""
-    if is_remote(folder):
-        files, path = get_filesystem(folder), f"{folder.rstrip('/')}/{name}"
-        files.makedirs(folder, exist_ok=True)
-        files.pipe_file(path, content)
-        return path
-    local = Path(folder)
-    local.mkdir(parents=True, exist_ok=True)
-    with atomic_path(local / name) as part:
-        part.write_bytes(content)
-    return str(local / name)
-
-
-def is_remote(folder: str) -> bool:
-    """Return whether a folder is the URL of a file system, such as ``s3://bucket/run``."""
-    return "://" in folder
+def upload(trainer: Trainer, send: Callable[[Tracker], None]) -> None:
+    """Send something to the tracker of each logger, and warn once for each that fails; to be called on rank 0."""
+    for logger in trainer.loggers:
+        with reporting(trainer, f"{type(logger).__name__} did not take all results"):
+            send(tracker_of(logger, trainer.global_step))
 
 
 def record_figure(trainer: Trainer, key: str, file: str) -> None:
@@ -236,17 +284,38 @@ def _versions() -> dict[str, str]:
     return found
 
 
+def record_folders(trainer: Trainer) -> list[str]:
+    """Return the folders to which this rank writes ``findings.json``."""
+    folders = []
+    if trainer.is_global_zero:
+        with reporting(trainer, "The logger did not name the folder of the run"):
+            folders = findings_folders(trainer)
+    return folders
+
+
 def _write(trainer: Trainer, record: dict[str, Any]) -> None:
-    # Lightning takes one of the two by itself; a report prefers the first.
-    loggers = [
-        logger for logger in trainer.loggers if is_instance(logger, (CSVLogger, TensorBoardLogger))
-    ]
-    loggers.sort(key=lambda logger: not is_instance(logger, CSVLogger))
-    if not (loggers and trainer.is_global_zero):
+    for folder in record_folders(trainer):
+        with reporting(trainer, f"{FINDINGS} cannot be written to {folder}"):
+            save_file(folder, FINDINGS, _encoded(record))
+
+
+def _upload_record(trainer: Trainer, record: dict[str, Any]) -> None:
+    if not trainer.is_global_zero:
         return
-    folder = loggers[0].log_dir
-    if is_remote(folder):  # the report reads local files
-        return
-    with reporting(trainer, f"{FINDINGS} cannot be written to {folder}"):
-        text = json.dumps(record, indent=1, ensure_ascii=False) + "\n"
-        save_file(folder, FINDINGS, text.encode())
+    findings = {
+        name: [Finding(**fields) for fields in entries]
+        for name, entries in record["findings"].items()
+    }
+    severities = [each.severity for entries in findings.values() for each in entries]
+    summary = {"status": record["run"]["status"], "num_warnings": severities.count("warning")}
+    summary |= {name: with_verdicts(entries) for name, entries in findings.items() if entries}
+    upload(trainer, lambda tracker: tracker.add_summary(summary))
+    upload(trainer, lambda tracker: tracker.add_file(FINDINGS, _encoded(record)))
+
+
+def _encoded(record: Mapping[str, Any]) -> bytes:
+    return (json.dumps(record, indent=1, ensure_ascii=False) + "\n").encode()
+
+
+def _now() -> str:
+    return datetime.now(timezone.utc).isoformat(timespec="seconds")

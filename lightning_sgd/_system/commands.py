@@ -9,6 +9,8 @@ from pathlib import PurePath
 PROG = "lightning-sgd"
 FINDINGS = "findings.json"
 """File in which a run stores its plug-in messages for ``report``."""
+RANK_FINDINGS = "findings_rank_{rank}.json"
+"""What a rank other than 0 has found alone when the run failed."""
 HARD_SAMPLES = "hard_samples{suffix}.json"
 """The samples that HardSampleMonitor lists for the HTML report, beside the metrics of a run."""
 TRAINING_COMMANDS = {

@@ -17,6 +17,7 @@ from lightning_sgd._lightning.loops import num_stepped_batches
 from lightning_sgd._lightning.modules import logger_prefix
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._run.checks import about_folder, default_folder
+from lightning_sgd._run.folders import save_file, tracker_folder
 
 METRICS = "metrics.csv"
 CONFIG = "config.yaml"
@@ -82,6 +83,8 @@ class SaveSettings(SaveConfigCallback):
         """Save the config."""
         if trainer.logger is None and trainer.default_root_dir == str(Path.cwd()):
             self.config_filename = f"lightning_logs/{CONFIG}"
+        # Lightning fails for a logger without a `save_dir`, such as MLflow with a database.
+        self.save_to_log_dir = trainer.log_dir is not None
         if stage != "fit" and not self.already_saved:
             folder = trainer.log_dir or ""  # on every rank, because it is broadcast
             names = {CONFIG, self.config_filename}
@@ -91,6 +94,12 @@ class SaveSettings(SaveConfigCallback):
         if trainer.is_global_zero:
             Path(self.config_filename).parent.mkdir(exist_ok=True)
         super().setup(trainer, pl_module, stage)
+
+    def save_config(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:  # noqa: ARG002  # as Lightning calls it
+        """Keep the config of a tracker's run in its own folder, since the next run replaces that in ``save_dir``."""
+        folder = tracker_folder(trainer)
+        if folder and (stage == "fit" or not _has(folder, CONFIG)):
+            save_file(folder, CONFIG, self.parser.dump(self.config, skip_none=False).encode())
 
 
 def about_config_folder(trainer: Trainer, command: str) -> str:

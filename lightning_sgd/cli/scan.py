@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from lightning_sgd._inputs.validation import OutsideIntendedUseWarning
 from lightning_sgd._lightning.namespaces import copies, is_overridden
-from lightning_sgd._run.log import is_remote
+from lightning_sgd._run.folders import is_remote
 from lightning_sgd._system.terminal import console, printable, spell
 from lightning_sgd._tensors.model_calls import ModelCall
 from lightning_sgd._tensors.samples import has_plain_batches, worker_settings

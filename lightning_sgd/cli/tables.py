@@ -20,7 +20,7 @@ from lightning_sgd._inputs.notation import is_number
 from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd._lightning.checkpoints import read_checkpoint
 from lightning_sgd._run.checkpoint_checks import check_checkpoint
-from lightning_sgd._run.log import is_remote
+from lightning_sgd._run.folders import is_remote
 from lightning_sgd._run.manifest import is_distributed
 from lightning_sgd._system.files import atomic_path
 from lightning_sgd.cli.errors import UsageError, local

@@ -9,6 +9,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from lightning_sgd._run.finding import SEVERITIES, Finding, result
+from lightning_sgd._run.rank_findings import merged, rank_files
 from lightning_sgd._system.commands import FINDINGS
 from lightning_sgd._system.terminal import printable
 from lightning_sgd.report.files import ReportError, read_text, write_file
@@ -53,7 +54,7 @@ class Findings:
     """The plug-in messages and environment of a run.
 
     Attributes:
-        run: Ranks, device, precision, start and end.
+        run: Ranks, device, precision, start, end and status.
         plugins: Start and end message by name of the class.
         figures: File by key.
         events: Joins and losses of replicas, oldest first.
@@ -68,6 +69,22 @@ class Findings:
     events: Sequence[Event] = ()
     findings: Mapping[str, Sequence[Finding]] = field(default_factory=dict)
     sections: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+
+    def describe_unfinished(self) -> str:
+        """Say how the run has ended, unless it has finished or that is unknown."""
+        # Runs of 0.6.0 and earlier have no status, and an end only after a closing message.
+        is_open = "started" in self.run and "ended" not in self.run
+        status = self.run.get("status", "running" if is_open else "")
+        if status == "running":
+            return "The run has not finished: it is still running, or it was killed."
+        if status not in ("failed", "interrupted"):
+            return ""
+        how = "failed with" if status == "failed" else "was interrupted by"
+        when = f" at step {self.run['step']}" if "step" in self.run else ""
+        who = "it" if self.run.get("ranks", "1") == "1" else "rank 0"  # another may be the cause
+        return (
+            f"The run has not finished: {who} {how} {self.run.get('error', 'an exception')}{when}."
+        )
 
     def in_order(self) -> list[Entry]:
         """Return the findings of all plug-ins, most severe first."""
@@ -84,8 +101,27 @@ class Findings:
 
 def read_findings(folder: Path) -> Findings:
     """Read the messages of plug-ins beside the metrics; empty if there are none that can be read."""
+    known = _read_file(folder / FINDINGS)
+    plugins = dict(known.plugins)
+    findings = dict(known.findings)
+    for file in rank_files(folder):
+        for name, entries in _read_file(file).findings.items():
+            plugins.setdefault(name, {})
+            findings[name] = merged([*findings.get(name, ()), *entries])
+    return replace(known, plugins=plugins, findings=findings)
+
+
+def damaged_files(folder: Path) -> list[Path]:
+    """Return the files of findings from which nothing can be read. A rank without findings writes none."""
+    main = folder / FINDINGS
+    damaged = [main] if main.is_file() and _read_file(main) == Findings() else []
+    damaged += [file for file in rank_files(folder) if not any(_read_file(file).findings.values())]
+    return damaged
+
+
+def _read_file(file: Path) -> Findings:
     try:
-        found = json.loads(read_text(folder / FINDINGS, folder=folder))
+        found = json.loads(read_text(file, folder=file.parent))
     except ReportError:  # it is a ValueError too
         raise
     # A number of more than 4,300 digits is a plain ValueError, no JSONDecodeError.

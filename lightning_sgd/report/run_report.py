@@ -7,11 +7,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from lightning_sgd._run.finding import full_text, sentences
-from lightning_sgd._system.commands import FINDINGS
 from lightning_sgd._system.terminal import console as terminal
 from lightning_sgd._system.terminal import printable, spell
 from lightning_sgd.report.files import ReportError, write_file
-from lightning_sgd.report.findings import Findings, read_findings
+from lightning_sgd.report.findings import Findings, damaged_files, read_findings
 from lightning_sgd.report.page import Run, page
 from lightning_sgd.report.plot import can_plot, draw_plot
 from lightning_sgd.report.replicas import choose_run, replica_name
@@ -40,8 +39,8 @@ MAX_OTHERS = 5
 def report(run: str | Path, console: Console | None = None) -> None:
     """Print a summary of a run, and save a plot and an HTML report next to its metrics.
 
-    Supports Lightning's ``CSVLogger``, TensorBoard event files, the MLflow file store and Weights & Biases (final
-    values only).
+    Supports Lightning's ``CSVLogger``, TensorBoard event files, the MLflow file store and the local logs of Weights
+    & Biases.
 
     Args:
         run: The run folder, or a parent folder, in which case the most recent run is used. Of the replicas of
@@ -105,15 +104,15 @@ def _findings(log: RunLog) -> tuple[Findings, list[str]]:
     """Read the findings of a run, or say in a note why they are skipped."""
     try:
         findings = read_findings(log.folder)
+        damaged = [printable(file.name) for file in damaged_files(log.folder)]
     except ReportError as error:
         return Findings(), [f"skipped: {error}"]
-    is_damaged = findings == Findings() and (log.folder / FINDINGS).is_file()
-    return findings, [f"skipped: {FINDINGS} is empty or malformed"] if is_damaged else []
+    return findings, [f"skipped: {name} is empty or malformed" for name in damaged]
 
 
 def _messages(findings: Findings) -> list[str]:
     """Return a line for each finding, warnings first, and the start message of each plug-in without one."""
-    lines = []
+    lines = [unfinished] if (unfinished := findings.describe_unfinished()) else []
     entries = findings.in_order()
     for entry in entries:
         mark = "warning:" if entry.finding.severity == "warning" else ""
@@ -129,7 +128,7 @@ def _notes(log: RunLog, runs: list[Path], choice: str) -> list[str]:
     """Say which run was chosen among several, and what is unusual in its files."""
     if len(runs) == 1:
         return list(log.notes)
-    others = [run for run in runs if run != log.folder]
+    others = [run for run in runs if run not in (log.folder, log.source.parent)]
     names = ", ".join(map(str, others[:MAX_OTHERS]))
     more = f" and {len(others) - MAX_OTHERS} more" if len(others) > MAX_OTHERS else ""
     return [
@@ -154,7 +153,7 @@ def _plot(log: RunLog) -> str:
     """Save the plot. Return its path, or the reason it was skipped."""
     if not can_plot(log.metrics):
         return "none: no loss or accuracy was logged"
-    title = _title(log.config) or printable(log.folder.resolve().name)
+    title = _title(log.config) or log.name
     try:
         image = draw_plot(log.metrics, title)
     except ModuleNotFoundError:
@@ -166,7 +165,7 @@ def _plot(log: RunLog) -> str:
 def _page(log: RunLog, settings: Mapping[str, str], findings: Findings, skipped: list[str]) -> str:
     """Save the HTML report. Return its path, or the reason it was skipped."""
     notes = [*log.notes, *skipped]
-    title, name = _title(log.config), replica_name(log.folder)
+    title, name = _title(log.config), replica_name(log.folder) or log.name
     run = Run(log.folder, title, log.metrics, settings, log.config_text, findings, notes, name)
     try:
         text = page(run)

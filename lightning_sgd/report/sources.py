@@ -7,6 +7,7 @@ import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from glob import escape
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -15,11 +16,20 @@ from lightning_sgd._system.commands import FINDINGS
 from lightning_sgd._system.terminal import printable
 from lightning_sgd.report.config import CONFIG, MAX_BYTES, parse, read_config
 from lightning_sgd.report.csv_log import MAX_STEP, read_csv
-from lightning_sgd.report.files import ReportError, read_text
+from lightning_sgd.report.files import ReportError, is_within, read_text
 from lightning_sgd.report.series import Series
+from lightning_sgd.report.wandb_log import read_history
 
 METRICS = "metrics.csv"
 EVENTS = "events.out.tfevents."
+LOG_FILES = {
+    "csv": METRICS,
+    "findings": FINDINGS,
+    "mlflow": "metrics/**/*",
+    "tensorboard": f"{EVENTS}*",
+    "wandb": "run-*.wandb",
+}
+"""By kind of folder, the files that training writes, and a report does not."""
 MAX_LINES = 2**27
 """Maximum size of an MLflow metric file, in bytes."""
 
@@ -29,6 +39,7 @@ class RunLog:
     """What a logger stored of one run.
 
     Attributes:
+        folder: Has the findings and figures, and gets the report.
         source: The file or folder with the metrics.
         metrics: Sorted by name.
         config_file: The configuration; ``None`` if it was not stored.
@@ -41,6 +52,12 @@ class RunLog:
     config_text: str = ""
     config: Mapping[str, object] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
+
+    @property
+    def name(self) -> str:
+        """The name of the run's folder."""
+        folder = self.source.parent if self.source.suffix == ".wandb" else self.folder
+        return printable(folder.resolve().name)
 
 
 def find_runs(path: Path) -> list[Path]:
@@ -57,17 +74,14 @@ def find_runs(path: Path) -> list[Path]:
             raise ReportError(f"run folder '{path}' does not exist")
         if not path.is_dir() or _kind(path):
             return [path]
-        found = [
-            folder
-            for folder, _, _ in os.walk(path)  # follows no links
-            if _kind(Path(folder))
-        ]
+        folders = (Path(folder) for folder, _, _ in os.walk(path))  # follows no links
+        found = _without_copies({folder: kind for folder in folders if (kind := _kind(folder))})
         if not found:
             raise ReportError(
                 f"no {METRICS} in or below '{path}': train with Lightning's CSVLogger; TensorBoard, MLflow (file "
                 "store) and Weights & Biases runs are also supported"
             )
-        return sorted(map(Path, found), key=lambda folder: (-_written(folder), str(folder)))
+        return sorted(found, key=lambda folder: (-_written(folder), str(folder)))
     except OSError as error:
         raise ReportError(f"'{path}' cannot be read: {error.strerror}") from error
 
@@ -81,6 +95,30 @@ def read_run(run: Path) -> RunLog:
         raise ReportError(f"'{error.filename}' does not exist any more") from error
     except OSError as error:
         raise ReportError(f"'{run}' cannot be read: {error.strerror}") from error
+
+
+def _without_copies(kinds: Mapping[Path, str]) -> list[Path]:
+    """List each run once. A tracker has copies of its findings, and Weights & Biases a second folder."""
+    names = {folder.name for folder in kinds}
+    copies = set()
+    for folder, kind in kinds.items():
+        if kind == "findings":
+            is_artifact = folder.name == "artifacts" and folder.parent.name in names
+            if is_artifact or kinds.get(folder.parent) == "wandb":
+                copies.add(folder)
+            else:
+                copies.update(file.resolve().parent for file in _wandb_logs_of(folder)[-1:])
+    return [folder for folder in kinds if copies.isdisjoint((folder, folder.resolve()))]
+
+
+def _wandb_logs_of(folder: Path) -> list[Path]:
+    """Return the logs of the run whose results are in ``<save_dir>/<project>/<id>``, the latest start last."""
+    folder = folder.resolve()
+    root = folder.parent.parent / "wandb"
+    run_id = escape(folder.name)
+    files = root.glob(f"*run-*-{run_id}/run-{run_id}.wandb")
+    files = (file for file in files if is_within(file, root))
+    return sorted(files, key=lambda file: file.parent.name.removeprefix("offline-"))
 
 
 def _kind(folder: Path) -> str:
@@ -103,9 +141,8 @@ def _kind(folder: Path) -> str:
 def _written(folder: Path) -> float:
     """Return when the metrics of a folder were written last."""
     kind = _kind(folder)
-    pattern = {"csv": METRICS, "mlflow": "metrics/**/*", "tensorboard": f"{EVENTS}*"}.get(kind, "*")
     times = [0.0]
-    for file in folder.glob(pattern):
+    for file in folder.glob(LOG_FILES.get(kind, "*")):
         with suppress(OSError):
             times.append(file.stat().st_mtime)
     return max(times)
@@ -195,7 +232,7 @@ def _read_mlflow(folder: Path) -> RunLog:
             if values and key != "epoch":
                 series[key] = Series(*zip(*values, strict=True))
     if not series:
-        raise ReportError(f"'{folder}' contains no metrics: MLflow stored none")
+        return _findings_only(folder, "contains no metrics: MLflow stored none")
     notes = ["read from the MLflow file store"]
     if skipped:
         notes.append(f"skipped {skipped:,} lines without a valid value and step")
@@ -203,8 +240,8 @@ def _read_mlflow(folder: Path) -> RunLog:
         f"{printable(file.name)}: {json.dumps(printable(_one_line(file, folder)))}\n"
         for file in sorted((folder / "params").glob("*"))
     )
-    metrics = dict(sorted(series.items()))
-    return RunLog(folder, folder, metrics, config_text=text, notes=tuple(notes))
+    log = _with_config(folder, folder, dict(sorted(series.items())), notes)
+    return log if log.config_file else replace(log, config_text=text)
 
 
 def _mlflow_value(line: str) -> tuple[int, float] | None:
@@ -224,10 +261,28 @@ def _one_line(file: Path, folder: Path) -> str:
         return ""
 
 
+def _read_results(folder: Path) -> RunLog:
+    """Read a folder that has findings, with the metrics that Weights & Biases keeps beside it."""
+    if not (files := _wandb_logs_of(folder)):
+        return _findings_only(folder)
+    metrics, notes = read_history(files[-1])
+    if len(files) > 1:
+        notes.append(f"the run was started {len(files)} times: the metrics are those of the last")
+    return _with_config(folder, files[-1], metrics, notes)
+
+
 def _read_wandb(folder: Path) -> RunLog:
-    remedy = (
-        "only `wandb sync` can read the history; pass both CSVLogger and WandbLogger to the Trainer"
-    )
+    file = min(folder.glob(LOG_FILES["wandb"]))
+    metrics, notes = read_history(file)
+    uploaded = folder / "files"
+    has_findings = (uploaded / FINDINGS).is_file() and is_within(uploaded, folder)
+    if not (metrics or has_findings):
+        return _read_wandb_summary(folder)
+    return RunLog(uploaded if has_findings else folder, file, metrics, notes=tuple(notes))
+
+
+def _read_wandb_summary(folder: Path) -> RunLog:
+    remedy = "its log has no history; pass both CSVLogger and WandbLogger to the Trainer"
     try:
         found = json.loads(read_text(folder / "files" / "wandb-summary.json", folder=folder))
     except (FileNotFoundError, ValueError, RecursionError) as error:
@@ -262,7 +317,7 @@ def _wandb_values(summary: Mapping[str, object]) -> Iterator[tuple[str, float]]:
 READERS: Mapping[str, Callable[[Path], RunLog]] = {
     "csv": _read_csv_logger,
     "": _read_csv_logger,
-    "findings": _findings_only,
+    "findings": _read_results,
     "mlflow": _read_mlflow,
     "tensorboard": _read_tensorboard,
     "wandb": _read_wandb,

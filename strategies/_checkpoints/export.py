@@ -12,7 +12,7 @@ from lightning.pytorch.utilities import rank_zero_warn
 
 from lightning_sgd._inputs.validation import expect, expect_switch
 from lightning_sgd._run.checkpoint_checks import check_checkpoint
-from lightning_sgd._run.log import is_remote
+from lightning_sgd._run.folders import is_remote
 from lightning_sgd._run.manifest import is_distributed
 from lightning_sgd._system.files import atomic_path
 from lightning_sgd.strategies._checkpoints.contents import (

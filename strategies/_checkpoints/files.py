@@ -22,7 +22,7 @@ from lightning_sgd._inputs.validation import InputError, MissingInputError
 from lightning_sgd._lightning.checkpoints import CheckpointPath, read_checkpoint
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._run.checkpoint_checks import LoadedChecksums, check_checkpoint, is_download
-from lightning_sgd._run.log import is_remote
+from lightning_sgd._run.folders import is_remote
 from lightning_sgd._run.manifest import is_distributed
 from lightning_sgd._system.files import Archive, atomic_path, hidden_name
 from lightning_sgd._tensors.distributed import gather_texts, reduce_max, reduce_sum

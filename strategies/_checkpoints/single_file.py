@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 
 from lightning_sgd._lightning.checkpoints import CheckpointPath
 from lightning_sgd._lightning.namespaces import is_instance
-from lightning_sgd._run.log import is_remote
+from lightning_sgd._run.folders import is_remote
 from lightning_sgd._system.memory import available_bytes
 from lightning_sgd.strategies._checkpoints.contents import Checkpoint
 from lightning_sgd.strategies._checkpoints.files import written_beside

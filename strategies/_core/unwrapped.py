@@ -655,3 +655,6 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
 
     def _make_findings(self) -> list[Finding]:
         return [self._traffic_log.finding()]
+
+    def _findings_so_far(self, trainer: Trainer) -> list[Finding]:
+        return self._make_findings()

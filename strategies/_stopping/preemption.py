@@ -232,7 +232,7 @@ class SharedStop:
             text += f" {self._describe_loaders(resumes=True)}"
         values = {"step": trainer.global_step}
         finding = Finding(severity="info", code="stopped", summary=text, values=values)
-        report_findings(trainer, cast("Reporter", trainer.strategy), [finding])
+        report_findings(trainer, cast("Reporter", trainer.strategy), [finding], closes=False)
 
     # Data loaders that fail after a signal.
 

@@ -487,7 +487,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
         plan = sharded.decide(columns, absent, previous, self._sums, replica.num_steps, curable)
         overflows = sharded.overflows(curable) if isinstance(plan, NoResult) else []
         if found := self.faults.note(sharded.report, replica.index, overflows):
-            self._drop_warnings.name_suspects(was_dropped=found <= {*sharded.report.dropped})
+            self._name_suspects(was_dropped=found <= {*sharded.report.dropped})
         if isinstance(plan, NoResult):
             if self.has_scaler and (overflows or not plan.faulty):
                 self._note_skip(sharded.report, overflows, replica.num_steps)
@@ -509,7 +509,12 @@ class ByzantineStrategy(GradientAggregationStrategy):
         if earlier := self.faults.note_overflow(report, overflows, self._loss_scale()):
             # Small gradients would underflow for the thousands of steps that the scale needs to grow back.
             self.precision_plugin.scaler.update(earlier)  # type: ignore[attr-defined]  # of MixedPrecision
-            self._drop_warnings.name_suspects()
+            self._name_suspects()
+
+    def _name_suspects(self, *, was_dropped: bool = True) -> None:
+        warnings = [each for each in self.faults.findings() if each.severity == "warning"]
+        self._store_warnings(self._trainer, warnings)
+        self._drop_warnings.name_suspects(was_dropped=was_dropped)
 
     def _shard_of(self, peer: int) -> int:
         """Return the index of the shard that this rank's counterpart in a replica combines."""

@@ -18,7 +18,7 @@ from torch.utils.data import DistributedSampler
 from lightning_sgd._inputs.validation import Words, expect, expect_whole, is_whole
 from lightning_sgd._lightning.modules import rename_logger
 from lightning_sgd._lightning.namespaces import is_instance
-from lightning_sgd._run.checks import FILE_LOGGERS
+from lightning_sgd._run.folders import FILE_LOGGERS
 from lightning_sgd.strategies._comm.fingerprints import layout
 from lightning_sgd.strategies._guards.requirements import RUN_ONE_BATCH
 from lightning_sgd.strategies.elastic_local_sgd.addresses import listen_on

@@ -340,9 +340,14 @@ class HogwildStrategy(EqualReplicasStrategy):
             return
         in_full = replica.loss is not None and not all_finite(replica.loss)
         broken = next((p for p in replica.tensors if not _is_finite(p.grad, in_full)), None)
-        if broken is None or board.nonfinite_steps.any():
+        if broken is None:
             return
-        board.nonfinite_steps[self.global_rank] = replica.num_steps
+        is_origin = not board.nonfinite_steps.any()
+        if is_origin:
+            board.nonfinite_steps[self.global_rank] = replica.num_steps
+        self._store_warnings(self._trainer, self._find_corruption())
+        if not is_origin:
+            return
         name = next((name for name, p in self._module.named_parameters() if p is broken), "?")
         warn_at_user_line(
             f"Rank {self.global_rank} applied a non-finite gradient of `{name}` in its step {replica.num_steps}, "
@@ -457,8 +462,14 @@ class HogwildStrategy(EqualReplicasStrategy):
         if (delays := self.delays) is None:
             return [traffic]
         staleness = f"Gradient staleness was {delays.mean:.3g} updates on average, {delays.largest} at most."
-        findings = [with_caveat(traffic, staleness)]
-        for rank, step in enumerate(self._nonfinite_steps):
+        return [with_caveat(traffic, staleness), *self._find_corruption()]
+
+    def _find_corruption(self) -> list[Finding]:
+        steps = self._nonfinite_steps
+        if self.shared is not None:
+            steps = self.shared.board.nonfinite_steps.tolist()
+        findings = []
+        for rank, step in enumerate(steps):
             if step:
                 cause = f"Rank {rank} corrupted the model with a non-finite gradient in its step {step}."
                 findings.append(diverged(f"training diverged. {cause}", rank=rank, step=step))

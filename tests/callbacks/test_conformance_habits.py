@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from PIL import Image
 from support import callback_habits as habits
 from support.watching import assert_equal
 
@@ -54,7 +55,10 @@ def alone(loader):
 
 @pytest.fixture(autouse=True)
 def _without_figures(monkeypatch):
-    monkeypatch.setattr("matplotlib.figure.Figure.savefig", lambda *_, **__: None)
+    def save_one_pixel(figure, file, **_):
+        Image.new("RGB", (1, 1)).save(file, "png")
+
+    monkeypatch.setattr("matplotlib.figure.Figure.savefig", save_one_pixel)
 
 
 @pytest.mark.parametrize("loader", habits.LOADERS)

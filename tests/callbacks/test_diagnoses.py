@@ -41,6 +41,11 @@ pytestmark = pytest.mark.filterwarnings(
 )
 
 
+warns_early = pytest.mark.filterwarnings(
+    "ignore:.* found that (training diverged|the loss is not finite)"
+)
+
+
 def binary(logits, labels):
     return functional.binary_cross_entropy_with_logits(logits[:, 0], labels.float())
 
@@ -262,6 +267,7 @@ NAN_RUNS = {
 
 
 @pytest.mark.parametrize("name", NAN_RUNS)
+@warns_early
 def test_a_sample_with_a_nan(run, tmp_path, name):
     (make, settings), data = NAN_RUNS[name], plane(256)
     data.tensors[0][137, 2] = math.nan
@@ -277,6 +283,7 @@ def test_a_sample_with_a_nan(run, tmp_path, name):
     assert math.isfinite(fixed.model.loss_on(rest))
 
 
+@warns_early
 def test_a_nan_that_the_loss_makes_is_named_in_the_whole_data_set(run):
     data = plane(256, offset=20.0)
     data.tensors[1][[40, 200]] = -1.0
@@ -290,6 +297,7 @@ def test_a_nan_that_the_loss_makes_is_named_in_the_whole_data_set(run):
     assert "learning rate" not in finding.action
 
 
+@warns_early
 def test_samples_that_fail_after_the_weights_are_not_named(run):
     data = plane(256, offset=20.0)
     data.tensors[1][100] = -1.0
@@ -305,7 +313,9 @@ def test_a_nan_and_wrong_labels_are_two_findings(run):
     data = blobs(256, 256, 256, 256, distance=4.0)
     data.tensors[1][::16] = (data.tensors[1][::16] + 1) % 3
     data.tensors[0][137, 2] = math.nan
-    assert run(Skipping(), data, HardSampleMonitor).warnings == ["non_finite_loss", "wrong_labels"]
+    with pytest.warns(UserWarning, match="the loss is not finite at index 137"):
+        result = run(Skipping(), data, HardSampleMonitor)
+    assert result.warnings == ["non_finite_loss", "wrong_labels"]
 
 
 def test_a_run_that_is_too_short(run):
@@ -358,6 +368,7 @@ def test_late_spikes_after_large_first_steps(run, optimizer):
 
 
 @pytest.mark.parametrize("num_steps", [138, 200], ids=["stopped at once", "continued"])
+@warns_early
 def test_one_batch_with_a_nan(run, num_steps):
     data = plane(32 * 200)
     data.tensors[0][32 * 137 + 5, 0] = math.nan
@@ -383,6 +394,7 @@ def test_unread_steps_leave_the_cause_of_a_nan_open(run, monkeypatch):
 
 
 @pytest.mark.parametrize("lr", [0.3, 30.0])
+@warns_early
 def test_a_learning_rate_that_is_too_high(run, lr):
     data, make = plane(), lambda lr: regressor(optimizer=partial(SGD, lr=lr))
     result = run(make(lr), data, TailIndexMonitor, HardSampleMonitor, max_epochs=2)
@@ -561,7 +573,8 @@ def test_weights_that_are_not_finite_have_diverged_and_not_vanished(run):
     data = blobs(512, 512)
     data.tensors[0][32 * 12, 0] = math.nan
     kind = partial(RankMonitor, save_figure=False, every_n_steps=5)
-    result = run(Model(width=8), data, kind, max_steps=30, shuffle=False)
+    with pytest.warns(UserWarning, match="RankMonitor found that training diverged by step 15"):
+        result = run(Model(width=8), data, kind, max_steps=30, shuffle=False)
     assert result.codes == ["diverged"]
     finding = result.find("warning", "diverged")
     assert finding.values == {"step": 15, "layers": ["net.0.weight", "net.2.weight"]}

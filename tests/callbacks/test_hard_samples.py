@@ -20,9 +20,10 @@ import torch
 from lightning.pytorch import Callback, LightningModule, seed_everything
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
-from support.callback_training import gloo
+from lightning.pytorch.strategies import DDPStrategy
+from support.rank_processes import run_as_torchrun
 from support.training import trainer
-from support.waiting import HANG_SECONDS
+from support.waiting import HANG_TIMEOUT
 from torch import nn
 from torch.nn import functional
 from torch.utils.data import (
@@ -30,6 +31,7 @@ from torch.utils.data import (
     ConcatDataset,
     DataLoader,
     Dataset,
+    DistributedSampler,
     RandomSampler,
     Subset,
     TensorDataset,
@@ -265,13 +267,51 @@ def test_extra_batches_of_another_monitor_are_not_scored(tmp_path):
     torch.testing.assert_close(monitor.scores, means(fit(tmp_path, shuffled, module=Flipping).seen))
 
 
+class Strict(Witness):
+    """Raises in the step after the NaN, by which the gradients have carried it to every rank."""
+
+    def training_step(self, batch, batch_idx):
+        loss = super().training_step(batch, batch_idx)
+        if not self.net[2].weight.isfinite().all():
+            raise FloatingPointError
+        return loss
+
+
 @pytest.mark.ranks
-def test_two_ranks_with_padding(tmp_path):
-    monitor = HardSampleMonitor(save_figure=False)
-    fit(tmp_path, shuffled, monitor, devices=2, strategy=gloo(HANG_SECONDS))
+def test_two_ranks_with_padding_and_then_with_a_nan_that_only_rank_1_sees(tmp_path, capsys):
+    def work(rank):
+        monitor = HardSampleMonitor(save_figure=False)
+        fit(tmp_path, shuffled, monitor, devices=2, strategy=DDPStrategy(timeout=HANG_TIMEOUT))
+        scores = monitor.scores
+
+        monitor, data = HardSampleMonitor(every_n_epochs=1), dataset()
+        data.tensors[0][19] = math.nan
+        loader = DataLoader(data, 8, sampler=DistributedSampler(data, 2, rank, shuffle=False))
+        logger = CSVLogger(tmp_path / "failed", name="")  # only rank 0 knows its version
+        settings = {"devices": 2, "strategy": DDPStrategy(timeout=HANG_TIMEOUT), "logger": logger}
+        with pytest.raises(FloatingPointError):
+            trainer(tmp_path, callbacks=[monitor], log_every_n_steps=1, **settings).fit(
+                Strict(), loader
+            )
+        return scores, monitor.findings
+
+    outcomes = run_as_torchrun(work, 2, tmp_path)
+    assert [each.error for each in outcomes] == ["", ""]
     seen = [pair for rank in range(2) for pair in torch.load(tmp_path / f"seen{rank}")]
     assert len(seen) == 3 * (NUM + 1)
-    torch.testing.assert_close(monitor.scores, means(seen))
+    for outcome in outcomes:
+        torch.testing.assert_close(outcome.result[0], means(seen))
+
+    (finding,) = outcomes[1].result[1]
+    assert (finding.code, finding.values["indices"]) == ("non_finite_loss", [19])
+    assert (finding.values["rank"], finding.values["batch"]) == (1, 1)
+    # Rank 0 blames none of its samples, whether or not it has found the file of rank 1 in time.
+    assert outcomes[0].result[1] == (finding,) or outcomes[0].result[1][0].code == "diverged"
+    report(tmp_path / "failed")
+    printed = capsys.readouterr().out
+    assert "rank 0 failed with FloatingPointError at step 2" in printed
+    assert printed.count("warning:") == 1
+    assert "on rank 1, the loss is not finite at index 19" in printed
 
 
 @pytest.mark.filterwarnings("ignore:Checkpoint directory")
@@ -671,6 +711,7 @@ class SkipsNaN(Witness):
 
 
 @pytest.mark.filterwarnings("ignore:`training_step` returned `None`", "ignore:Be aware that")
+@pytest.mark.filterwarnings("ignore:HardSampleMonitor found that the loss is not finite")
 def test_a_failed_sample_is_still_named_after_resuming(tmp_path, caplog):
     data = dataset()
     data.tensors[0][7] = math.nan

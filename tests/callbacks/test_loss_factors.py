@@ -215,7 +215,11 @@ def test_a_diverged_run_keeps_its_scores_and_blames_no_factor(tmp_path, name):
             m.net[1].bias.data.fill_(torch.nan)
         return ANSWERED[name](m, b)
 
-    torch.testing.assert_close(fit(tmp_path, Model(loss)).scores, alone(ANSWERED[name]))
+    # With a time budget, the clock decides whether a measurement finds the NaN before the end.
+    monitor = HardSampleMonitor(max_overhead=None, save_figure=False)
+    with pytest.warns(UserWarning, match="found that the loss is not finite"):
+        fit(tmp_path, Model(loss), monitor)
+    torch.testing.assert_close(monitor.scores, alone(ANSWERED[name]))
 
 
 def mean_over_epochs(weight, num_epochs, size=B):

@@ -682,6 +682,7 @@ def test_the_limit_follows_the_precision_and_a_collapse_does_not_flicker(
     assert [each["num_collapsed"] for each in values.values()] == expected
 
 
+@pytest.mark.filterwarnings("ignore:RankMonitor found that training diverged")
 def test_features_that_are_not_finite_get_no_numbers(tmp_path):
     values = fit(
         tmp_path, Model(mlp), loader(), watch(every_n_steps=4), [Sets({3: torch.nan})], max_steps=6

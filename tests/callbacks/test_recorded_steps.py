@@ -344,12 +344,14 @@ def test_a_callback_that_watches_a_key_finds_it_after_the_first_epoch():
     assert stopper.stopped_epoch == 1
 
 
+@pytest.mark.filterwarnings("ignore:.* found that training diverged")
 def test_divergence_is_reported_instead_of_earlier_findings(caplog):
     with caplog.at_level("INFO"):
         trainer(noise(), tail(), steps=100).fit(Regression(lr=30.0), stream())
     assert caplog.text.count("Monitor: warning: training diverged.") == 2
 
 
+@pytest.mark.filterwarnings("ignore:.* found that training diverged")
 def test_a_window_that_precedes_a_divergence_gives_no_index(caplog):
     rows = torch.randn(40, 50, generator=torch.Generator().manual_seed(0))
     rows[24:] = math.nan

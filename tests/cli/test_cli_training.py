@@ -103,6 +103,14 @@ def test_a_run_without_a_logger_keeps_the_config_in_the_working_directory(fit):
     assert config("lightning_logs")["trainer"]["max_epochs"] == 1
 
 
+@pytest.mark.parametrize("save_dir", ["null", "."], ids=["database", "shared folder"])
+def test_each_run_of_a_tracker_keeps_its_config(fit, save_dir):
+    tracker = "--trainer.logger=support.descent.Tracker", f"--trainer.logger.save_dir={save_dir}"
+    for epochs in (1, 2):
+        fit(*tracker, f"--trainer.logger.version={epochs}", f"--trainer.max_epochs={epochs}")
+    assert [config(f"project/version_{k}")["trainer"]["max_epochs"] for k in (1, 2)] == [1, 2]
+
+
 @pytest.mark.filterwarnings("ignore:.*exists and is not empty:UserWarning")
 def test_a_saved_config_can_be_fed_back_and_overwritten(fit, command):
     # A run with a fixed log folder is repeated by the same command.

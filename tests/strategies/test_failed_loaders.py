@@ -131,8 +131,7 @@ class Run:
         model = self.preempted(batches, failing)
         with pytest.raises(SystemExit, match="143"):
             self.fit(model, loaders, **settings)
-        finding = model.trainer.strategy.findings[0]
-        assert finding.code == "stopped"
+        (finding,) = (each for each in model.trainer.strategy.findings if each.code == "stopped")
         self.message = finding.summary
         self.saved = torch.load(self.folder / "on_exception.ckpt", weights_only=True)
         assert len(self.saved[KEY]["ranks"]) == 2

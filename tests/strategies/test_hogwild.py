@@ -457,6 +457,11 @@ def test_only_the_origin_of_a_nan_reports_it(tmp_path):
             is_bad = (self.global_rank, self.global_step) == (1, 3)
             return super().training_step(batch, batch_idx) * (torch.nan if is_bad else 1)
 
+        def on_train_epoch_end(self):
+            if self.global_rank == 0:  # stored before the end, for a job that is killed
+                (finding,) = self.trainer.strategy.findings
+                assert (finding.code, finding.values) == ("diverged", {"rank": 1, "step": 4})
+
         def on_fit_end(self):
             said = [*(w.message for w in caught), full_text(self.trainer.strategy._make_findings())]
             torch.save([str(each) for each in said], tmp_path / f"said.{self.global_rank}")

@@ -6,17 +6,22 @@ import functools
 import gc
 import pickle
 import tempfile
+import threading
+import warnings
 import weakref
+from contextlib import contextmanager
 from pathlib import Path
 from unittest import mock
 
 import pytest
 import torch
+import torch.distributed as dist
 import torch.multiprocessing as mp
 from lightning.pytorch import Callback
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from lightning_sgd._run.failure import THREAD_NAME
 from support.callback_checks import SHORT, plain
 from support.callback_training import Classifier, Training
 from support.waiting import HANG_SECONDS
@@ -60,7 +65,10 @@ def check_failure_inside_on_one_of_two_ranks(subject, folder, timeout=HANG_SECON
 
 def check_failure_outside(subject, folder):
     """When the module fails, its own message is seen, and the callback has not made it worse."""
-    record, after = _fail_outside(folder, subject.make())
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.filterwarnings("always", ".* has no closing findings")
+        record, after = _fail_outside(folder, subject.make())
+    assert [str(each.message) for each in caught] == []
     if subject.observes:
         expected, expected_after = _fail_outside_alone()
         assert_same_trace(record.trace, expected.trace)
@@ -85,8 +93,28 @@ def check_failure_outside_on_one_of_two_ranks(subject, folder, timeout=HANG_SECO
     """The other rank does not wait for ever, and the message arrives."""
     module = Classifier(failing_step=3, failing_rank=1)
     training = Training(folder, subject.make(), module=module, ranks=2, timeout=timeout)
-    with _reporting_first_failure(), pytest.raises(Exception, match="the training step failed"):
+    with (
+        _reporting_first_failure(),
+        _noting_collectives_of_findings(note := folder / "collectives"),
+        pytest.raises(Exception, match="the training step failed"),
+    ):
         training.run()
+    assert not note.exists(), f"the findings of a failed run call {note.read_text()}"
+
+
+@contextmanager
+def _noting_collectives_of_findings(file):
+    def noting(name, collective):
+        def call(*args, **kwargs):
+            if threading.current_thread().name == THREAD_NAME:
+                file.write_text(name)
+            return collective(*args, **kwargs)
+
+        return call
+
+    names = "all_gather", "all_reduce", "barrier", "broadcast", "broadcast_object_list"
+    with mock.patch.multiple(dist, **{name: noting(name, getattr(dist, name)) for name in names}):
+        yield
 
 
 def _reporting_first_failure():

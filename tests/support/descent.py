@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import torch
 from lightning.pytorch import Callback, LightningDataModule, LightningModule
+from lightning.pytorch.loggers import Logger
 from torch.optim.lr_scheduler import StepLR
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -132,3 +133,17 @@ class WidthReporter(DigitsClassifier):
 
     def on_test_start(self):
         self.print(self.net[1].out_features, self.unit)
+
+
+class Tracker(Logger):
+    """Has one ``save_dir`` for all runs, or none."""
+
+    name, version, save_dir = "project", None, None
+
+    def __init__(self, version: int, save_dir: str | None = None):
+        super().__init__()
+        self.version, self.save_dir = version, save_dir
+
+    def log_metrics(self, metrics, step=None): ...
+
+    def log_hyperparams(self, params): ...

@@ -114,9 +114,7 @@ class GradientWindow(Recorder):
         device = trainer.strategy.root_device
         squares = gather(self._pending(device), trainer.world_size)
         norms = (squares.sum(0) if self._is_sliced else squares.amax(0)).sqrt().tolist()
-        for (index, step), norm in zip(self._steps, norms, strict=True):
-            self.histories.setdefault(index, NormHistory()).add(step, norm)
-        self._steps, self._squares = [], []
+        self._enter(norms)
         if not (self._rows and trainer.is_global_zero):
             return None
         widths = {name: width for each in self._widths.values() for name, width in each.items()}
@@ -129,6 +127,16 @@ class GradientWindow(Recorder):
         if len(sample.rows) < (MIN_FINAL_STEPS if is_final else MIN_STEPS):
             return None
         return replace(sample, rows=sample.rows * noisy_columns(sample.rows))
+
+    def enter_own_norms(self, trainer: Trainer) -> None:
+        """Update ``histories`` without a collective, unless this rank has only a slice of each norm."""
+        if not self._is_sliced:
+            self._enter(self._pending(trainer.strategy.root_device).sqrt().tolist())
+
+    def _enter(self, norms: list[float]) -> None:
+        for (index, step), norm in zip(self._steps, norms, strict=True):
+            self.histories.setdefault(index, NormHistory()).add(step, norm)
+        self._steps, self._squares = [], []
 
     def state_dict(self) -> dict[str, Any]:
         device = self._squares[-1].device if self._squares else torch.device("cpu")

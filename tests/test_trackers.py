@@ -1,0 +1,216 @@
+"""Folders and uploads under trackers. Stand-ins replace the libraries, which ``make trackers`` tries."""
+
+from __future__ import annotations
+
+import json
+import warnings
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+from lightning.pytorch.callbacks import LambdaCallback
+from lightning.pytorch.loggers import CSVLogger, MLFlowLogger, TensorBoardLogger, WandbLogger
+from support.training import Regression, batches, trainer
+
+from lightning_sgd import HardSampleMonitor, RankMonitor
+from lightning_sgd.callbacks.hard_sample_monitor import outputs
+from lightning_sgd.report.sources import find_runs
+
+sgd = partial(torch.optim.SGD, lr=0.05)
+rank = partial(RankMonitor, min_side=1, max_overhead=None)
+
+
+@pytest.fixture(autouse=True)
+def quick_figures(monkeypatch):
+    from matplotlib.figure import Figure
+
+    monkeypatch.setattr(RankMonitor, "_heat_map", lambda self: Figure(figsize=(1, 2)))
+
+
+class Quiet:
+    name = version = save_dir = experiment = None
+
+    def log_hyperparams(self, params): ...
+
+    def after_save_checkpoint(self, callback): ...
+
+    def finalize(self, status): ...
+
+
+class Wandb(Quiet, WandbLogger):
+    def __init__(self, folder, version="abc", prefix="", disabled=False):
+        self.name, self.version, self.save_dir = "project", version, str(folder)
+        self._prefix, self.images, self.files = prefix, {}, {}
+        files = str(folder / "wandb" / f"offline-run-1-{version}" / "files")
+        self.experiment = SimpleNamespace(dir=files, disabled=disabled, summary={}, save=self._save)
+
+    def _save(self, path, base_path, policy):
+        self.files[str(Path(path).relative_to(base_path))] = Path(path).read_bytes()
+
+    def log_image(self, key, images, step=None):
+        self.images[key] = Path(images[0]).read_bytes()
+
+    def log_metrics(self, metrics, step=None): ...
+
+
+class MLflow(Quiet, MLFlowLogger):
+    """With ``store``, it keeps each metric in a file there, as MLflow's file store does."""
+
+    run_id = "run"
+
+    def __init__(self, folder, version="abc", store=None, is_local=False):
+        self.name, self.version, self.save_dir = "1", version, str(folder) if is_local else None
+        self.tags, self.files, self.keys, self.store = {}, {}, [], store
+        self.experiment = SimpleNamespace(set_tag=self._set_tag, log_artifact=self._log_artifact)
+
+    def _set_tag(self, run_id, key, value):
+        self.tags[key] = value
+
+    def _log_artifact(self, run_id, path):
+        self.files[Path(path).name] = Path(path).read_bytes()
+
+    def log_metrics(self, metrics, step=None):
+        for key in metrics:
+            if self.store:
+                (self.store / key).parent.mkdir(parents=True, exist_ok=True)
+                (self.store / key).write_text("")
+            self.keys.append((key, step))
+
+
+def fit(folder, logger, *callbacks, **settings):
+    run = trainer(folder, logger=logger, callbacks=list(callbacks), log_every_n_steps=1, **settings)
+    run.fit(Regression(sgd), batches())
+    return run
+
+
+@pytest.mark.parametrize("kind", [Wandb, MLflow, partial(MLflow, is_local=True)])
+def test_each_run_has_its_results_beside_its_checkpoints_and_in_the_tracker(tmp_path, kind):
+    runs = []
+    for epochs, version in enumerate(["first", "second"], start=1):
+        logger = kind(tmp_path, version)
+        callbacks = rank(), HardSampleMonitor()
+        runs.append(fit(tmp_path, logger, *callbacks, max_epochs=epochs, enable_checkpointing=True))
+    for run in runs:
+        folder = Path(run.checkpoint_callback.dirpath).parent
+        assert json.loads((folder / "findings.json").read_text())["run"]["step"] == run.global_step
+        names = "findings.json", "hard_samples.csv", "rank_heat_map.png", "rank_heat_map.svg"
+        # Not hard_samples.json, which quotes the training data.
+        assert run.logger.files == {name: (folder / name).read_bytes() for name in names}
+    assert not [each for each in tmp_path.iterdir() if each.is_file()]
+
+
+def test_weights_and_biases_has_a_summary_and_images(tmp_path):
+    fit(tmp_path, logger := Wandb(tmp_path, prefix="fold1"), monitor := rank())
+    summary = dict(logger.experiment.summary)
+    assert summary.pop("fold1-findings/status") == "finished"
+    assert summary.pop("fold1-findings/num_warnings") == 0
+    assert f"[info, {monitor.findings[0].code}]" in summary.pop("fold1-findings/RankMonitor")
+    assert not summary
+    assert logger.images == {"rank/heat_map": logger.files["rank_heat_map.png"]}
+
+
+def test_a_disabled_run_of_weights_and_biases_gets_no_files(tmp_path):
+    fit(tmp_path, Wandb(tmp_path, disabled=True), rank())
+    assert not (tmp_path / "wandb").exists()
+
+
+def test_the_tags_of_mlflow_follow_a_warning_and_a_failure(tmp_path):
+    logger, seen = MLflow(tmp_path), []
+
+    def spoil(trainer, module, *_):
+        seen.append((logger.tags["findings.status"], logger.tags["findings.num_warnings"]))
+        module.net[0].weight.data[0, 0] = torch.nan
+        if trainer.global_step == 2:
+            raise FloatingPointError
+
+    callbacks = rank(every_n_steps=1), LambdaCallback(on_train_batch_end=spoil)
+    with pytest.warns(UserWarning, match="diverged"), pytest.raises(FloatingPointError):
+        fit(tmp_path, logger, *callbacks)
+    assert seen == [("running", "0"), ("running", "1")]
+    assert logger.tags["findings.status"] == "failed"
+    assert logger.tags["findings.RankMonitor"].startswith("[warning, diverged] Training diverged")
+
+
+def test_tensorboard_has_text_and_the_pixels_of_the_file(tmp_path):
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    monitor = HardSampleMonitor()
+    fit(tmp_path, TensorBoardLogger(tmp_path, name="", version=""), rank(), monitor)
+    events = EventAccumulator(str(tmp_path)).Reload()
+    (image,) = events.Images("rank/heat_map")
+    assert (image.width, image.height) == (150, 300)
+
+    def text(tag):
+        lines = events.Tensors(f"{tag}/text_summary")[-1].tensor_proto.string_val[0].splitlines()
+        assert all(line.startswith(b"    ") for line in lines), "Markdown would be rendered"
+        return [line.decode().strip() for line in lines]
+
+    assert "status: finished" in text("findings")
+    assert f"HardSampleMonitor: [info, {monitor.findings[0].code}]" in " ".join(text("findings"))
+    assert text("hard_samples.csv") == (tmp_path / "hard_samples.csv").read_text().splitlines()[:65]
+
+
+def test_a_csv_logger_keeps_its_findings_beside_a_tracker(tmp_path):
+    fit(tmp_path, [Wandb(tmp_path), CSVLogger(tmp_path, name="csv", version="")], rank())
+    findings = (tmp_path / "project" / "abc" / "findings.json").read_bytes()
+    assert (tmp_path / "csv" / "findings.json").read_bytes() == findings
+
+
+def test_a_logger_without_a_version_keeps_its_save_dir(tmp_path):
+    fit(tmp_path, Wandb(tmp_path, version=None), rank())
+    assert (tmp_path / "rank_heat_map.png").is_file()
+
+
+def test_failed_uploads_warn_once_and_leave_the_files(tmp_path):
+    def refuse(*_):
+        raise ConnectionError("no network")
+
+    logger = MLflow(tmp_path)
+    logger.experiment.log_artifact = refuse
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.filterwarnings("always", ".*did not take")
+        fit(tmp_path, logger, rank(), rank(every_n_steps=3), HardSampleMonitor())
+    assert [str(each.message) for each in caught] == [
+        "MLflow did not take all results; training continues. ConnectionError: no network"
+    ]
+    assert logger.tags["findings.status"] == "finished"
+    assert (tmp_path / "1" / "abc" / "hard_samples.csv").is_file()
+
+
+def test_a_figure_that_cannot_be_saved_is_uploaded_in_both_formats(tmp_path):
+    (tmp_path / "1" / "abc" / "rank_heat_map.png").mkdir(parents=True)
+    logger = MLflow(tmp_path)
+    with pytest.warns(UserWarning, match="rank_heat_map.svg cannot be written"):
+        fit(tmp_path, logger, rank())
+    assert {"rank_heat_map.png", "rank_heat_map.svg"} <= logger.files.keys()
+
+
+def test_of_a_huge_table_the_first_rows_are_uploaded(tmp_path, monkeypatch):
+    monkeypatch.setattr(outputs, "MAX_UPLOAD", 100)
+    fit(tmp_path, logger := MLflow(tmp_path), HardSampleMonitor())
+    rows = logger.files["hard_samples_first_rows.csv"].splitlines()
+    assert 2 < len(rows) < 10
+    assert rows == (tmp_path / "1/abc/hard_samples.csv").read_bytes().splitlines()[: len(rows)]
+    assert "hard_samples.csv" not in logger.files
+
+
+@pytest.mark.parametrize("is_local", [True, False], ids=["local", "server"])
+def test_only_a_file_store_gets_other_names_and_only_for_layers(tmp_path, is_local):
+    database = MLflow(tmp_path)
+    files = MLflow(tmp_path, store=tmp_path / "metrics", is_local=is_local)
+    run = fit(tmp_path, [database, files], rank(log_layers=True, save_figure=False))
+    assert {key for key, _ in database.keys} == set(run.callback_metrics)
+    assert len(database.keys) == len(set(database.keys))
+    expected = [(key.replace("/net.", ".net."), step) for key, step in database.keys]
+    assert sorted(files.keys) == sorted(expected) != sorted(database.keys)
+
+
+def test_the_report_takes_no_artifact_for_another_run(tmp_path):
+    fit(tmp_path, MLflow(tmp_path), rank(save_figure=False))
+    artifacts = tmp_path / "mlruns" / "1" / "abc" / "artifacts"
+    artifacts.mkdir(parents=True)
+    (artifacts / "findings.json").write_text("{}")
+    assert find_runs(tmp_path) == [tmp_path / "1" / "abc"]
+    assert find_runs(tmp_path / "mlruns") == [artifacts]
