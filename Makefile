@@ -17,7 +17,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr $(CORES) + 1)
 
 .DEFAULT_GOAL := help
-.PHONY: help fast-venv demo elastic finetune tables check test test-rest test-all test-cpu test-devices test-standalone test-gpu matrix fuzz fuzz-noise fuzz-strategies lint docs oldest newest ecosystem bench netlab netlab-advice netlab-text netlab-transformer bench-elastic examples defaults study reproduce build try-wheel installs constraints clean
+.PHONY: help fast-venv demo elastic finetune tables check test test-rest test-all test-cpu test-devices test-standalone test-gpu matrix fuzz fuzz-noise fuzz-strategies lint docs oldest newest ecosystem trackers bench netlab netlab-advice netlab-text netlab-transformer bench-elastic examples defaults study reproduce build try-wheel installs constraints clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -189,8 +189,17 @@ newest: $(NEWEST)/bin/pip ## Run the core tests with the newest Python that torc
 	.venv-ecosystem/bin/python -m pip install --quiet --disable-pip-version-check --no-compile --requirement benchmarks/ecosystem/requirements.txt --editable .
 	@touch $@
 
-ecosystem: .venv-ecosystem/.done ## Add the plug-ins to the models of six public libraries, in .venv-ecosystem (7 GB; not on Windows)
+ecosystem: trackers .venv-ecosystem/.done ## Run trackers, and add the plug-ins to the models of six public libraries, in .venv-ecosystem (7 GB; not on Windows)
 	.venv-ecosystem/bin/python -m benchmarks.ecosystem
+
+# An environment of their own: with TensorBoard installed, the six libraries would get another default logger.
+.venv-trackers/.done: pyproject.toml benchmarks/ecosystem/trackers.txt
+	$(PYTHON) -m venv .venv-trackers
+	.venv-trackers/bin/python -m pip install --quiet --disable-pip-version-check --no-compile --requirement benchmarks/ecosystem/trackers.txt --editable '.[examples,report]'
+	@touch $@
+
+trackers: .venv-trackers/.done ## Check two runs each under W&B (offline), MLflow (files and SQLite) and TensorBoard, in .venv-trackers
+	.venv-trackers/bin/python -m benchmarks.ecosystem.trackers
 
 bench: $(VENV)/.dev ## Benchmark every method beside its peers; those on Fashion-MNIST only where it is installed
 	for script in $(filter-out %/batch_size_advice.py %/compression.py %/feature_collapse.py %/gradient_clipping.py %/priority_workloads.py %/wrong_labels.py,$(wildcard benchmarks/[!_]*.py)); do $(BIN)/python -m benchmarks.$$(basename $$script .py) || exit 1; done
