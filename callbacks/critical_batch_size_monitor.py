@@ -111,7 +111,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
         every_n_epochs: Interval in epochs, instead of ``every_n_steps``.
         max_overhead: Time budget as a fraction of the training time. The first and the final measurement are made
             even if they exceed it. Null measures in full at every interval.
-        save_figure: Save a figure to the log directory and to loggers that support figures. Requires the
+        save_figure: Save a figure to the run's folder and to loggers that support figures. Requires the
             ``report`` extra.
         source: Where the gradients come from. ``auto`` follows the training steps, through their ranks, micro-batches
             or succession. If none of these is valid, it takes extra passes, or else per-example gradients, which assume

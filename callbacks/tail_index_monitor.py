@@ -105,7 +105,7 @@ class TailIndexMonitor(StepMonitor):
         every_n_epochs: Interval in epochs, instead of ``every_n_steps``.
         max_overhead: Time budget as a fraction of the training time. The first and the final measurement are made
             even if they exceed it. Null measures in full at every interval.
-        save_figure: Save a figure to the log directory and to loggers that support figures. Requires the
+        save_figure: Save a figure to the run's folder and to loggers that support figures. Requires the
             ``report`` extra.
         source: Where the gradients come from. ``auto`` takes those of successive steps, or extra passes if
             ``num_batches``, ``batch_size``, ``train_mode`` or ``loss_fn`` differs from its default. ``extra`` are

@@ -78,7 +78,7 @@ class TeacherAlignmentMonitor(Monitor):
         every_n_steps: Measurement interval in optimizer steps; 100 by default.
         every_n_epochs: Measurement interval in epochs, instead of ``every_n_steps``.
         max_overhead: Time budget, as a fraction of the training time; null measures at every interval.
-        save_figure: Save a figure to the log directory and to loggers that support figures. Requires the ``report``
+        save_figure: Save a figure to the run's folder and to loggers that support figures. Requires the ``report``
             extra.
 
     Raises:

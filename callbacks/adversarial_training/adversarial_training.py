@@ -90,7 +90,7 @@ class AdversarialTraining(Reporter, TrainerCallback):
         input_key: Index, key or attribute of the inputs in a batch, as ``image`` or ``0.x``, if they cannot be found.
         target_key: The same for the targets.
         forward_fn: Function of module and inputs that returns the outputs, if ``forward`` does not.
-        save_figure: Save the robustness curve to the log directory and to loggers that support figures. Requires
+        save_figure: Save the robustness curve to the run's folder and to loggers that support figures. Requires
             the ``report`` extra.
 
     Raises:

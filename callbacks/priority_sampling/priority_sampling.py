@@ -121,7 +121,7 @@ class PrioritySampling(Reporter, TrainerCallback):
         irreducible_losses: For ``rho``: path to a tensor of per-sample losses, saved with ``torch.save``, from a
             model trained on held-out data.
         seed: Random seed for sampling.
-        save_figure: Save a figure to the log directory and to loggers that support figures. Requires the ``report``
+        save_figure: Save a figure to the run's folder and to loggers that support figures. Requires the ``report``
             extra.
         draw_every_n_batches: Draw this many batches at a time, and exchange and enter their scores together. This
             lowers the overhead per step; scores take effect that many batches later at most, or about twice that with

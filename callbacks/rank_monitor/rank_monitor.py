@@ -147,7 +147,7 @@ class RankMonitor(Monitor):
             without a GradScaler.
         bound_eps: Thresholds of the bound [ε].
         max_overhead: Time budget, as a fraction of the training time; null measures everything at every interval.
-        save_figure: Save a heat map to the log directory and to loggers that support figures. Requires the
+        save_figure: Save a heat map to the run's folder and to loggers that support figures. Requires the
             ``report`` extra.
         include_frozen: Also measure frozen matrices, and include them in the means.
         measure_features: Also measure the features that enter the layers. This takes no further forward pass.

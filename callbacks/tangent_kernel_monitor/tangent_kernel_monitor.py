@@ -118,7 +118,7 @@ class TangentKernelMonitor(Monitor):
         every_n_steps: Interval in optimizer steps; give this or ``every_n_epochs``.
         every_n_epochs: Interval in epochs; 1 by default.
         max_overhead: Time budget as a fraction of the training time; null measures in full at every interval.
-        save_figure: Save a figure to the log directory and to loggers that support figures. Requires the ``report``
+        save_figure: Save a figure to the run's folder and to loggers that support figures. Requires the ``report``
             extra.
         class_dim: Class dimension of per-token or per-pixel logits, 1 or -1; inferred from the shapes by default.
 

@@ -22,7 +22,7 @@ TRAINING_COMMANDS = {
 TEXT_COMMANDS = {
     "list": "list the available methods",
     "explain": "show the documentation of a method",
-    "report": "summarise and plot a finished run",
+    "report": "summarise and plot a run",
 }
 OWN_COMMANDS = {
     **TEXT_COMMANDS,
