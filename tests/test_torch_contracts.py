@@ -1,6 +1,6 @@
 """Private names of torch whose removal would turn a feature off without an error. Run these after upgrading torch.
 
-Those of the capture are in ``capture/test_torch_internals.py``.
+Those of the capture are in ``capture/test_torch_internals.py``, and those of the compiler in ``test_compiler.py``.
 """
 
 from __future__ import annotations

@@ -1,199 +1,183 @@
-"""Copy a sample of the inputs of layers to the host, during one call of ``training_step``."""
+"""Show the inputs of layers to a function during one step, through hooks that the step does not notice.
+
+The hooks are ordinary forward pre-hooks. torch's global hooks would leave the modules untouched, but every call of a
+compiled module warns of them.
+"""
 
 from __future__ import annotations
 
-import time
-from collections import defaultdict
-from collections.abc import Callable, Mapping
-from contextlib import suppress
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import ExitStack, nullcontext
 from functools import partial
-from inspect import getattr_static
-from types import FunctionType
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.nn.utils.rnn import PackedSequence
-from torch.utils.hooks import RemovableHandle
 
-from lightning_sgd._capture.torch_internals import is_transformed
-from lightning_sgd._tensors.batches import tensors_in
-from lightning_sgd._tensors.devices import upload
-from lightning_sgd.functional.spectra.features import choose_rows
-
-DATA, UNKNOWN, LEARNED = range(3)
-"""Whether an input depends on trainable weights. Without gradient mode, as in a reentrant checkpoint, it is unknown."""
-DTYPES = torch.float16, torch.bfloat16, torch.float32, torch.float64
-GUARDS_TRACED_CALLS = torch.__version__ >= "2.14"
-"""Whether the compiler guards the absence of pre-hooks where it traces ``Module.__call__``."""
+from lightning_sgd._capture.torch_internals import is_in_backward, is_transformed, without_modes
+from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._tensors.compiler import (
+    around_compilations,
+    may_recompile_with_hook,
+    never_compiled,
+)
+from lightning_sgd.callbacks.rank_monitor.layers import Layer
 
 
-class Layer(NamedTuple):
-    """A module whose first argument has ``width`` units in dimension ``dim``; other arguments are not read."""
+class Call(NamedTuple):
+    """One call of a layer.
 
-    module: nn.Module
-    dim: int
-    width: int
+    Attributes:
+        name: The name of the layer.
+        layer: The layer.
+        input: Its first argument, which is still part of the autograd graph.
+        features: A detached view of that, with the units last and at least one dimension before them.
+        kwargs: Its keyword arguments.
+    """
+
+    name: str
+    layer: Layer
+    input: Tensor
+    features: Tensor
+    kwargs: Mapping[str, Any]
 
 
-@dataclass(slots=True)
-class Inputs:
-    """What entered a layer in all its calls: ``rows`` are a sample, and ``extremes`` are those of all rows, by unit."""
+class HiddenHook:
+    """A forward pre-hook that copies, pickles and scripts of its module do not get.
 
-    origin: int = DATA
-    num_rows: int = 0
-    rows: list[Tensor] = field(default_factory=list)
-    extremes: list[Tensor] = field(default_factory=list)
+    ``Module.__call__`` reads the ``items`` of a module's hooks. Copies and pickles call ``__reduce_ex__``, and
+    TorchScript and quantization call ``values``, so these two are patched to skip the hook.
+    """
+
+    def __init__(self, module: nn.Module, hook: Callable[..., None]) -> None:
+        self._hook = hook
+        self._handle = module.register_forward_pre_hook(hook, with_kwargs=True)
+        self._patches = Patches()
+        self._patches.wrap(module._forward_pre_hooks, "values", self._other_values)
+        self._patches.wrap(module._forward_pre_hooks, "__reduce_ex__", self._reduce)
+        self._patches.wrap(module._forward_pre_hooks_with_kwargs, "__reduce_ex__", self._reduce)
+
+    def remove(self) -> None:
+        """Leave the module as it was."""
+        self._handle.remove()
+        self._patches.remove()
+
+    def _other_values(self, values: Callable[[], Iterable[object]]) -> list[object]:
+        return [hook for hook in values() if hook is not self._hook]
+
+    def _reduce(self, reduce: Callable[[int], tuple[Any, ...]], protocol: int) -> tuple[Any, ...]:
+        kind, arguments, _patches, _, items = reduce(protocol)
+        others = [(key, value) for key, value in items if key != self._handle.id]
+        return kind, arguments, None, None, iter(others)
 
 
 class FeatureHooks:
-    """Observe ``layers``, and sample as many of their rows as ``limits`` gives for their names."""
+    """Pass each readable call of ``layers`` to ``read``.
+
+    Args:
+        root: The module that holds the layers.
+        layers: The layers, by name.
+        read: Receives a :class:`Call`. No mode, transform or autocast applies to its operators.
+        attempt: Calls a function with arguments, and keeps its errors out of the step.
+        reads_fused_blocks: Whether the input of a ``TransformerEncoderLayer`` that runs as one kernel stands in for
+            that of its attention.
+    """
 
     def __init__(
         self,
+        root: nn.Module,
         layers: Mapping[str, Layer],
-        limits: Mapping[str, int],
-        batch: Any,
-        attempt: Callable[..., Any],
+        read: Callable[[Call], None],
+        attempt: Callable[..., object],
+        *,
+        reads_fused_blocks: bool,
     ) -> None:
-        self.seconds, self._layers, self._limits = 0.0, layers, limits
-        masks = (x for place, x in tensors_in(batch).items() if place[-1:] == ("attention_mask",))
-        self._mask, self._attempt = next(masks, None), attempt
-        call = torch.compiler.disable(partial(attempt, self._before_forward))
-        compiler = torch._C._dynamo.eval_frame.get_eval_frame_callback
-        self._hook = partial(_Hook, torch._dynamo.decorators.skip(_enter), compiler, call)
-        self._inputs: dict[str, Inputs] = defaultdict(Inputs)
-        self._compilations = torch._dynamo.callback.callback_handler
-        self._input_devices: set[torch.device] = set()
-        self._handles: dict[RemovableHandle, nn.Module] = {}
+        self._layers = {layer.module: (name, layer) for name, layer in layers.items()}
+        self._blocks = {x for x in root.modules() if isinstance(x, nn.TransformerEncoderLayer)}
+        self._read = read
+        self._attempt = attempt
+        self._reads_fused_blocks = reads_fused_blocks
+        self._hook = never_compiled(partial(attempt, self._before_forward))
+        self._attached: dict[nn.Module, HiddenHook] = {}
 
-    def run(self, root: nn.Module, step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Call a training step with the hooks."""
-        blocks = (each for each in root.modules() if isinstance(each, nn.TransformerEncoderLayer))
-        hooks = [(each.module, self._hook(name)) for name, each in self._layers.items()]
-        hooks += [(block, self._hook(None)) for block in blocks]
-
-        def register(*_: object) -> None:
-            for module, hook in hooks:
-                if not _may_be_guarded(module):
-                    self._handles[module.register_forward_pre_hook(hook, with_kwargs=True)] = module
-
-        def detach(*_: object) -> None:
-            while self._handles:
-                self._handles.popitem()[0].remove()
-
-        # The compiler guards the hooks that it has traced, so it never gets to see ours.
-        compilations, attach = self._compilations, partial(self._attempt, register)
-        compilations.register_start_callback(detach)
-        compilations.register_end_callback(attach)
-        try:
+    def run(self, step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call a step with the hooks attached."""
+        attach = partial(self._attempt, self._attach)
+        with ExitStack() as stack:
+            stack.callback(self._detach_all)
+            # The compiler guards the hooks that it has traced, so it never gets to see ours.
+            self._attempt(stack.enter_context, around_compilations(self._detach_all, attach))
             attach()
             return step(*args, **kwargs)
-        finally:
-            detach()
-            with suppress(ValueError):  # after `torch.compiler.reset`
-                compilations.remove_start_callback(detach)
-                compilations.remove_end_callback(attach)
 
-    def wait(self) -> dict[str, Inputs]:
-        """Return the inputs once they are on the host, in the order of the first calls."""
-        for device in self._input_devices:
-            if device.type == "cuda":
-                torch.cuda.synchronize(device)
-        return self._inputs
+    def _attach(self) -> None:
+        for module in (*self._layers, *self._blocks):
+            if module not in self._attached and not may_recompile_with_hook(module):
+                self._attached[module] = HiddenHook(module, self._hook)
+
+    def _detach(self, modules: Iterable[nn.Module]) -> None:
+        for module in modules:
+            if hook := self._attached.pop(module, None):
+                hook.remove()
+
+    def _detach_all(self) -> None:
+        self._detach(list(self._attached))
 
     def _before_forward(
-        self, is_compiled: bool, name: str | None, module: Any, *inputs: Any
+        self,
+        is_compiler_on: bool,
+        module: nn.Module,
+        args: tuple[Any, ...],
+        kwargs: Mapping[str, Any] | None = None,  # torch omits them if the hook was just removed
     ) -> None:
-        # Hooks make the compiler trace layers of torch that it would skip, and turn off a block's inference kernel.
-        left = {module} if is_compiled else set()
-        if name is not None:
-            self._observe(name, *inputs)
-        elif not module.training:
-            weights = module.self_attn.parameters(recurse=False)
-            is_trained = torch.is_grad_enabled() and any(each.requires_grad for each in weights)
-            left = left if is_trained else set(module.modules())
-        for handle, hooked in self._handles.items() if left else ():
-            if hooked in left:
-                handle.remove()
+        if is_compiler_on:
+            # With a hook, the compiler would trace layers of torch that it otherwise skips.
+            self._detach([module])
+        if isinstance(module, nn.TransformerEncoderLayer) and _may_run_fused(module):
+            # A hook anywhere in the block turns its fused kernel off.
+            self._detach(module.modules())
+            if self._reads_fused_blocks:
+                module = module.self_attn
+        if module in self._layers:
+            self._observe(*self._layers[module], args, kwargs or {})
 
-    def _observe(self, name: str, args: Any, kwargs: Any = None) -> None:
-        layer = self._layers[name]
-        begin, named = time.perf_counter(), kwargs or {}
-        x = next(iter((*args, *named.values())), None)
-        x = x.data if isinstance(x, PackedSequence) else x
-        is_recomputed = torch._C._current_graph_task_id() != -1
+    def _observe(
+        self, name: str, layer: Layer, args: tuple[Any, ...], kwargs: Mapping[str, Any]
+    ) -> None:
+        x = args[0] if args else next(iter(kwargs.values()), None)
+        if isinstance(x, PackedSequence):
+            x = x.data
+        # In the backward pass, activation checkpointing repeats calls.
+        if not isinstance(x, Tensor) or is_in_backward() or is_transformed() or _is_tracing():
+            return
         # Modes must not see our operators: selective checkpointing counts them, for one.
-        with torch._C.DisableTorchFunction(), torch.utils._python_dispatch._disable_current_modes():
-            if (
-                isinstance(x, Tensor)
-                and _fits(x, layer)
-                and not (is_recomputed or is_transformed())
-            ):
-                if isinstance(pads := named.get("key_padding_mask"), Tensor):
-                    is_first = getattr(layer.module, "batch_first", True)
-                    self._mask = (pads if is_first else pads.t()) == 0
-                found = self._inputs[name]
-                origin = DATA if torch.is_grad_enabled() else UNKNOWN
-                found.origin = max(found.origin, LEARNED if x.requires_grad else origin)
-                rows = torch.atleast_2d(x.detach().movedim(layer.dim, -1))
-                self._add(found, rows, self._limits[name])
-        self.seconds += time.perf_counter() - begin
-
-    def _add(self, found: Inputs, x: Tensor, limit: int) -> None:
-        leading, dims = x.shape[:-1], tuple(range(x.ndim - 1))
-        download = partial(Tensor.to, device="cpu", non_blocking=x.device.type == "cuda")
-        self._input_devices.add(x.device)
-        found.num_rows += leading.numel()
-        found.extremes.append(download(torch.stack([x.amin(dims), x.amax(dims)])))
-        # Of many calls, as in a recurrent loop, only those whose number is a power of two.
-        if limit and (sum(map(len, found.rows)) < limit or len(found.extremes).bit_count() == 1):
-            index = choose_rows(leading.numel(), limit)
-            if (mask := self._mask) is not None and leading in (mask.shape, (mask.numel(),)):
-                tokens = mask.flatten().cpu().nonzero()[:, 0]
-                index = tokens[choose_rows(len(tokens), limit)]
-            places = upload(torch.stack(torch.unravel_index(index, leading)), x.device)
-            found.rows.append(download(x[places.unbind()]))
+        with without_modes():
+            if layer.can_read(x) and not _is_captured(x):
+                with _without_autocast(x.device.type):
+                    features = torch.atleast_2d(x.detach().movedim(layer.dim, -1))
+                    self._read(Call(name, layer, x, features, kwargs))
 
 
-class _Hook(partial[None]):
-    """A hook that does nothing in copies which a training step makes of its module."""
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return _Hook, (_ignore,)
-
-
-def _enter(compiler: Callable[[], object], call: Callable[..., None], *args: Any) -> None:
-    call(bool(compiler()), *args)  # `call` itself runs with the compiler turned off
+def _may_run_fused(block: nn.TransformerEncoderLayer) -> bool:
+    if block.training:
+        return False
+    weights = block.self_attn.parameters(recurse=False)
+    return not (torch.is_grad_enabled() and any(each.requires_grad for each in weights))
 
 
-def _ignore(*_: object) -> None:
-    pass
+def _is_tracing() -> bool:
+    """Return whether ``torch.jit.trace`` is running; torch is removing it."""
+    is_tracing = getattr(getattr(torch, "jit", None), "is_tracing", None)
+    return is_tracing is not None and bool(is_tracing())
 
 
-def _may_be_guarded(module: nn.Module) -> bool:
-    """Return whether a new hook could cause a recompilation. By default, the absence of all hooks is not guarded."""
-    has_guard = module._forward_pre_hooks or not torch._dynamo.config.skip_nnmodule_hook_guards
-    has_guard = has_guard or (GUARDS_TRACED_CALLS and _is_call_traced(module))
-    return bool(has_guard and torch._dynamo.convert_frame.FRAME_COUNTER)
+def _is_captured(x: Tensor) -> bool:
+    """Return whether operators on a tensor would become part of a CUDA graph."""
+    return x.is_cuda and torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
 
 
-def _is_call_traced(module: nn.Module) -> bool:
-    """Return whether the compiler would trace ``Module.__call__``, instead of going straight to ``forward``."""
-    kinds = "forward_pre_hooks", "forward_hooks", "backward_pre_hooks", "backward_hooks"
-    return (
-        any(getattr(module, f"_{kind}") for kind in kinds)
-        or any(getattr(nn.modules.module, f"_global_{kind}") for kind in kinds)
-        or type(module).__call__ is not nn.Module.__call__
-        or module._compiled_call_impl is not None
-        or "forward" in vars(module)
-        or not isinstance(getattr_static(module, "forward"), FunctionType)
-    )
-
-
-def _fits(x: Tensor, layer: Layer) -> bool:
-    is_dense = x.layout == torch.strided and not x.is_nested and not x.is_meta and x.numel() > 0
-    is_local = type(x).__torch_dispatch__ is Tensor.__torch_dispatch__
-    is_plain = is_dense and is_local and x.dtype in DTYPES and x.ndim >= -layer.dim
-    return is_plain and x.shape[layer.dim] == layer.width
+def _without_autocast(device_type: str) -> Any:
+    if torch.amp.is_autocast_available(device_type) and torch.is_autocast_enabled(device_type):
+        return torch.autocast(device_type, enabled=False)
+    return nullcontext()

@@ -1,137 +1,169 @@
-"""Follow the features that enter layers in the batches before each measurement."""
+"""Follow the features that enter layers, in the training steps before a measurement and in validation steps."""
 
 from __future__ import annotations
 
+import json
 import math
-import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
-from itertools import compress
 from typing import Any
 
 import torch
 from lightning.pytorch import Trainer
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn.functional import pad
-from torch.nn.modules.conv import _ConvNd
 
-from lightning_sgd._lightning.patches import Patches
-from lightning_sgd._tensors.distributed import reduce_sum
+from lightning_sgd._lightning.loops import validation_loaders
+from lightning_sgd._tensors.distributed import gather_texts, reduce_sum
 from lightning_sgd._tensors.samples import batch_size_of
-from lightning_sgd.callbacks.rank_monitor.collapse import MIN_ROWS, Features, Summary
-from lightning_sgd.callbacks.rank_monitor.feature_hooks import FeatureHooks, Layer
+from lightning_sgd.callbacks.rank_monitor.collapse import CollapseJudge, Mode, Outcome, Verdict
+from lightning_sgd.callbacks.rank_monitor.dead_units import DeadUnitJudge
 from lightning_sgd.callbacks.rank_monitor.heat_map import Panel
-from lightning_sgd.functional.layers import is_linear
+from lightning_sgd.callbacks.rank_monitor.layers import layers_of_matrices, trainable_layers
+from lightning_sgd.callbacks.rank_monitor.observer import FeatureObserver, Readers
+from lightning_sgd.callbacks.rank_monitor.summaries import (
+    MIN_ROWS,
+    Features,
+    RowSampler,
+    Summary,
+    collapse_limit,
+)
+from lightning_sgd.callbacks.rank_monitor.variation import VariationReader
 from lightning_sgd.functional.precision import widest_dtype
-from lightning_sgd.functional.spectra.weight_matrices import LoRAUpdate, WeightMatrix
+from lightning_sgd.functional.spectra.weight_matrices import WeightMatrix
 
-MAX_ROWS, MAX_ELEMENTS = 256, 2**26
-"""Rows in the sample of a layer, and elements in the samples of all layers."""
+MAX_ROWS = 256
+"""Rows in the sample of a layer."""
+MAX_ELEMENTS = 2**26
+"""Elements in the samples of all layers."""
 
 
 class FeatureTracker:
-    """Observe the batches of rank 0, and keep a history of :class:`Features` that is equal on all ranks."""
+    """Observe batches on rank 0, and keep a history of :class:`Features` that is equal on all ranks.
+
+    Attributes:
+        tables: The history, each of shape (matrices, fields).
+        window: The number of batches that give each layer enough rows, even if the last one is short.
+        num_batches: The batches observed for the next measurement; 0 begins another one.
+        num_collapsed: The number of collapsed or dead layers at the last collective.
+    """
 
     def __init__(self) -> None:
-        self.times: list[int] = []
-        self.tables: list[Tensor] = []  # of shape (matrices, fields)
-        self._rows_per_sample: dict[str, float] = {}  # the last field, which has no history
-        self.window = 2  # batches that give each layer enough rows, even if the last one is short
-        self.num_batches = 0  # observed for the next measurement; 0 begins another
-        self.seconds = 0.0  # not charged yet
-        self._summaries: dict[str, Summary] = defaultdict(Summary)
-        self._hooks: FeatureHooks | None = None
-        self._batch_size: float = math.nan  # of the batch that the hooks observe
-        self._patches = Patches()
+        self.observer = FeatureObserver()
+        self.load_state_dict({})
         self.track([])
 
+    @property
+    def verdict(self) -> Verdict:
+        """Whether the model has collapsed; other ranks than 0 learn it in :meth:`share_verdict`."""
+        return self._collapse.verdict
+
     def track(self, matrices: Sequence[WeightMatrix]) -> None:
-        """Find the layers of these matrices, and name each after its first one."""
-        firsts: dict[nn.Module, tuple[str, Layer]] = {}
-        for matrix in matrices:
-            layer = _layer_of(matrix)
-            firsts.setdefault(layer.module, (matrix.name, layer))
-        self._names, self._firsts = [each.name for each in matrices], dict(firsts.values())
-        self._layers = {name: each for name, each in self._firsts.items() if each.width}
-        width = sum(each.width for each in self._layers.values())
+        """Find the layers of these matrices."""
+        self._names = [matrix.name for matrix in matrices]
+        self._firsts = layers_of_matrices(matrices)
+        self._layers = {name: layer for name, layer in self._firsts.items() if layer.width}
+        width = sum(layer.width for layer in self._layers.values())
         self._max_rows = min(max(MAX_ELEMENTS // max(width, 1), MIN_ROWS), MAX_ROWS)
         self.num_bytes = 4 * width * self._max_rows
 
-    def begin_batch(
-        self, trainer: Trainer, batch: Any, is_near: bool, attempt: Callable[..., Any]
-    ) -> None:
-        """Observe the next training step if a measurement ``is_near``, unless that is long overdue."""
-        self.remove_hooks()
-        if not is_near:
-            self._summaries.clear()
-            self.num_batches = 0
-        elif trainer.is_global_zero and self.num_batches < 4 * self.window:
+    def can_afford(self, mode: Mode, budget: float) -> bool:
+        """Return whether to observe a mode again, which may take ``budget`` seconds of the run so far."""
+        return self.observer.seconds[mode] <= budget or self.verdict.awaits_confirmation(mode)
+
+    # Steps.
+
+    def skip_batch(self) -> None:
+        """Leave the next training step alone, and forget the batches that no measurement has followed."""
+        self.observer.cancel()
+        self._summaries.clear()
+        self.num_batches = 0
+
+    def begin_batch(self, trainer: Trainer, batch: Any) -> None:
+        """Observe the next training step, unless the measurement is long overdue."""
+        self.observer.cancel()
+        if trainer.is_global_zero and self.num_batches < 4 * self.window:
             if not self.num_batches:
                 self._restart()
-            done = {name for name, each in self._summaries.items() if each.max_rank > 0}
-            limits = {name: 0 if name in done else self._max_rows for name in self._layers}
-            self._hooks = FeatureHooks(self._layers, limits, batch, attempt)
-            self._batch_size = batch_size_of(batch, trainer.train_dataloader) or math.nan
-            run = partial(self._hooks.run, trainer.lightning_module)
-            self._patches.wrap(trainer.strategy, "training_step", run)
+            make_readers = partial(self._training_readers, trainer, batch)
+            self.observer.begin(trainer, Mode.TRAINING, make_readers)
 
-    def end_batch(self) -> list[str] | None:
-        """Summarize the batch, and return the layers that showed no input; ``None`` if it was not observed."""
-        if (hooks := self._hooks) is None:
-            return None
-        self.remove_hooks()
-        inputs, begin = hooks.wait(), time.perf_counter()
-        has_bfloat16 = any(each.extremes[0].dtype == torch.bfloat16 for each in inputs.values())
-        for order, (name, each) in enumerate(inputs.items()):
-            self._summaries[name].add(each, order, self._max_rows, has_bfloat16)
-            self._summaries[name].rows_per_sample = each.num_rows / self._batch_size
-        if not self.num_batches:
-            fewest = min((each.num_rows for each in inputs.values()), default=MIN_ROWS)
-            self.window = math.ceil(MIN_ROWS / fewest) + 1
-        self.num_batches += 1
-        self.seconds += hooks.seconds + time.perf_counter() - begin
-        return [name for name in self._firsts if name not in inputs]
+    def end_batch(self, step: int) -> list[str] | None:
+        """Summarize a training step, and return the layers that showed no input; ``None`` if it was not observed."""
+        return self.observer.end(Mode.TRAINING, partial(self._add_training_batch, step))
 
-    def remove_hooks(self) -> None:
-        """Observe no further step."""
-        self._patches.remove()
-        self._hooks = None
+    def begin_validation_batch(self, trainer: Trainer, batch: Any) -> None:
+        """Observe the next validation step, whose batch is one of the first loader."""
+
+        def make_readers() -> Readers:
+            loader = next(iter(validation_loaders(trainer)), None)
+            return Readers(variation=self._variation_reader(trainer, batch, loader))
+
+        if trainer.is_global_zero:
+            self.observer.begin(trainer, Mode.VALIDATION, make_readers)
+
+    def end_validation_batch(self, step: int) -> Outcome | None:
+        """Judge a validation step; ``None`` if it was not observed."""
+        return self.observer.end(Mode.VALIDATION, partial(self._add_validation_batch, step))
+
+    # Results.
 
     def measure(self, trainer: Trainer, is_final: bool) -> bool:
         """Append what was observed to the history, and return whether there was anything; a collective."""
-        step, device = trainer.global_step, trainer.strategy.root_device
+        step = trainer.global_step
         if self.times[-1:] == [step]:
             return False
-        before, rows = self.latest(), []
-        for name in self._names:
-            summary = self._summaries.get(name, Summary())
-            rows.append(summary.judge(before.get(name, Features()), step, is_final))
-        table = torch.tensor(rows, dtype=widest_dtype(device), device=device)
-        reduce_sum(table if trainer.is_global_zero else table.zero_(), trainer.world_size)
+        before = self.latest()
+        rows = {
+            name: self._judge(name, before.get(name, Features()), step, is_final)
+            for name in self._names
+        }
+        count = self._count_collapsed(rows, step if is_final else None)
         self._restart()
-        if has_values := not table[:, Features._fields.index("order")].isnan().all():
-            self.times.append(step)
-            table = table.cpu()
-            self.tables.append(table[:, :-1].clone())
-            self._rows_per_sample = dict(zip(self._names, table[:, -1].tolist(), strict=True))
-        return has_values
+
+        device = trainer.strategy.root_device
+        numbers = [number for row in rows.values() for number in row]
+        shared = torch.tensor([*numbers, count], dtype=widest_dtype(device), device=device)
+        if not trainer.is_global_zero:
+            shared.zero_()
+        shared = reduce_sum(shared, trainer.world_size).cpu()
+        self.num_collapsed = int(shared[-1])
+        table = shared[:-1].view(len(rows), len(Features._fields)).clone()
+        if table[:, Features._fields.index("order")].isnan().all():
+            return False
+        self.times.append(step)
+        self.tables.append(table)
+        return True
+
+    def share_verdict(self, trainer: Trainer) -> None:
+        """Give all ranks what rank 0 has found by the end of training; a collective."""
+        text = ""
+        if trainer.is_global_zero:
+            count = self._count_collapsed(self.latest(), trainer.global_step)
+            text = json.dumps([self.verdict.state_dict(), count, self.observer.failure])
+        verdict, count, failure = json.loads(gather_texts(trainer, text)[0])
+        self.num_collapsed = count
+        self.observer.failure = failure
+        self._collapse.verdict = Verdict.from_state_dict(verdict)
 
     def latest(self) -> dict[str, Features]:
         """Return the last measurement by matrix; matrices that were unfrozen since then are missing."""
         rows = self.tables[-1].tolist() if self.tables else []
-        latest = {}
-        for name, row in zip(self._names, rows, strict=False):
-            row.append(self._rows_per_sample.get(name, math.nan))
-            latest[name] = Features(*row)
-        return latest
+        return {name: Features(*row) for name, row in zip(self._names, rows, strict=False)}
 
     def first_collapse(self) -> int | None:
-        """Return the step of the first measurement that found a collapse, if one did."""
+        """Return the step of the first collapse or dead layer that the monitor has warned of."""
         since = Features._fields.index("since")
-        collapsed = (bool((table[:, since] >= 0).any()) for table in self.tables)
-        return next(compress(self.times, collapsed), None)
+        steps = [
+            step
+            for step, table in zip(self.times, self.tables, strict=True)
+            if not table[:, since].isnan().all()
+        ]
+        if self.verdict.first_collapse is not None:
+            steps.append(self.verdict.first_collapse)
+        return min(steps, default=None)
 
     def panels(self, num_matrices: int) -> list[Panel]:
         """Return the history for the heat map."""
@@ -147,38 +179,96 @@ class FeatureTracker:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the history, and the summaries of a measurement in progress, which hold no sample."""
-        summaries = {name: asdict(each) for name, each in self._summaries.items()}
         return {
             "times": list(self.times),
             "tables": list(self.tables),
-            "rows_per_sample": dict(self._rows_per_sample),
-            "summaries": summaries,
+            "summaries": {name: asdict(summary) for name, summary in self._summaries.items()},
             "batches": [self.num_batches, self.window],
+            "collapse": self._collapse.state_dict(),
+            "num_zero_batches": dict(self._dead_units.num_zero_batches),
+            "seconds": {mode.value: seconds for mode, seconds in self.observer.seconds.items()},
         }
 
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Restore :meth:`state_dict`, or start anew from an empty one."""
-        self.times, self.tables = (list(state_dict.get(key, ())) for key in ("times", "tables"))
-        self._rows_per_sample = dict(state_dict.get("rows_per_sample", {}))
-        summaries = state_dict.get("summaries", {}).items()
-        self._summaries = defaultdict(Summary, {name: Summary(**x) for name, x in summaries})
+    def load_state_dict(self, state_dict: dict[str, Any], names: Sequence[str] = ()) -> None:
+        """Restore :meth:`state_dict` for the matrices of these names, or start anew from an empty one."""
+        self.times: list[int] = list(state_dict.get("times", ()))
+        self.tables: list[Tensor] = list(state_dict.get("tables", ()))
+        self._summaries: dict[str, Summary] = defaultdict(Summary)
+        for name, summary in state_dict.get("summaries", {}).items():
+            self._summaries[name] = Summary(**summary)
         self.num_batches, self.window = state_dict.get("batches", (0, 2))
+        self.num_collapsed = 0
+        self._dead_units = DeadUnitJudge(state_dict.get("num_zero_batches"))
+        for mode in Mode:
+            self.observer.seconds[mode] = state_dict.get("seconds", {}).get(mode.value, 0.0)
+        self._collapse = CollapseJudge()
+        if "collapse" in state_dict:
+            self._collapse.load_state_dict(state_dict["collapse"])
+        elif self.tables:
+            # 0.6.0 knew only the variation between all rows, which bounds that between samples.
+            rows = zip(names, self.tables[-1].tolist(), strict=False)
+            firsts = {name: Features(*row).first_variation for name, row in rows}
+            known = {name: first for name, first in firsts.items() if not math.isnan(first)}
+            self._collapse.note_baseline(Mode.TRAINING, known)
+
+    # Mechanism.
+
+    def _training_readers(self, trainer: Trainer, batch: Any) -> Readers:
+        # One batch gives rank and variation. Later ones add rows for the dead units, and confirm a collapse.
+        done = {name for name, summary in self._summaries.items() if summary.max_rank > 0}
+        limits = {name: 0 if name in done else self._max_rows for name in self._layers}
+        rows = RowSampler(self._layers, limits, batch)
+        if self.num_batches and Mode.TRAINING not in self.verdict.streaks:
+            return Readers(rows)
+        return Readers(rows, self._variation_reader(trainer, batch, trainer.train_dataloader))
+
+    def _variation_reader(self, trainer: Trainer, batch: Any, loader: object) -> VariationReader:
+        layers = trainable_layers(trainer.lightning_module, self._layers)
+        return VariationReader(layers, batch, batch_size_of(batch, loader))
+
+    def _add_training_batch(self, step: int, readers: Readers) -> list[str]:
+        assert readers.rows is not None
+        inputs = readers.rows.inputs
+        has_bfloat16 = any(each.extremes[0].dtype == torch.bfloat16 for each in inputs.values())
+        for order, (name, each) in enumerate(inputs.items()):
+            self._summaries[name].add(each, order, self._max_rows, collapse_limit(has_bfloat16))
+            self._dead_units.add(name, is_zero=each.is_zero)
+        if readers.variation is not None:
+            self._collapse.add(Mode.TRAINING, step, readers.variation.finish())
+        if not self.num_batches:
+            fewest = min((each.num_rows for each in inputs.values()), default=MIN_ROWS)
+            self.window = math.ceil(MIN_ROWS / fewest) + 1
+        self.num_batches += 1
+        return [name for name in self._firsts if name not in inputs]
+
+    def _add_validation_batch(self, step: int, readers: Readers) -> Outcome:
+        assert readers.variation is not None
+        observation = readers.variation.finish()
+        outcome = self._collapse.add(Mode.VALIDATION, step, observation)
+        if outcome is not Outcome.EQUAL_INPUTS:
+            for name, reading in observation.readings.items():
+                self._dead_units.add(name, is_zero=reading.is_zero)
+        return outcome
+
+    def _judge(self, name: str, before: Features, step: int, is_final: bool) -> Features:
+        summary = self._summaries.get(name, Summary())
+        return self._dead_units.judge(
+            name,
+            summary.after(before),
+            step,
+            limit=summary.limit,
+            is_final=is_final,
+            reaches_last_layers=name in self._collapse.collapsed_layers.get(Mode.TRAINING, ()),
+        )
+
+    def _count_collapsed(self, rows: Mapping[str, Features], end: int | None) -> int:
+        names = {name for name, features in rows.items() if features.is_known_dead}
+        if (mode := self.verdict.collapsed_mode(end)) is not None:
+            names.update(self._collapse.collapsed_layers[mode])
+        return len(names)
 
     def _restart(self) -> None:
         """Keep only the summaries that have too few rows, as with small batches and a short interval."""
         short = {name: each for name, each in self._summaries.items() if each.num_rows < MIN_ROWS}
         self._summaries.clear()
         self._summaries |= {name: replace(each, max_rank=math.nan) for name, each in short.items()}
-
-
-def _layer_of(matrix: WeightMatrix) -> Layer:
-    """Return the layer of a matrix, with a width of 0 unless its first argument is known to meet the matrix."""
-    path = matrix.factors.layer if isinstance(matrix, LoRAUpdate) else ""
-    module = matrix.module.get_submodule(path) if path else matrix.module
-    for part in (module, *module.children()) if path else (module,):
-        if isinstance(part, _ConvNd):
-            return Layer(module, -1 - len(part.kernel_size), part.in_channels)
-    if isinstance(module, (nn.RNNBase, nn.RNNCellBase)):
-        return Layer(module, -1, module.input_size)
-    is_known = path or is_linear(module) or isinstance(module, nn.MultiheadAttention)
-    return Layer(module, -1, matrix.shape[1] if is_known else 0)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
@@ -30,17 +32,23 @@ from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._tensors.distributed import reduce_sum
 from lightning_sgd._tensors.shards import free_gathered_weights, is_sharded, refuse_flattened_model
 from lightning_sgd.callbacks._monitoring.layer_names import name_first
-from lightning_sgd.callbacks._monitoring.look_schedule import LookKind, Sizes
+from lightning_sgd.callbacks._monitoring.look_schedule import PLANNED, Sizes
+from lightning_sgd.callbacks._monitoring.messages import describe_overhead
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.callbacks.rank_monitor.adapters import AdapterRank, judge_adapters
 from lightning_sgd.callbacks.rank_monitor.bound import BoundTracker
-from lightning_sgd.callbacks.rank_monitor.collapse import EXTREMES, describe_extremes, find_collapse
+from lightning_sgd.callbacks.rank_monitor.collapse import Mode, Outcome
+from lightning_sgd.callbacks.rank_monitor.feature_findings import (
+    EXTREMES,
+    describe_extremes,
+    find_feature_problems,
+    rule_out_collapse,
+)
 from lightning_sgd.callbacks.rank_monitor.features import FeatureTracker
 from lightning_sgd.callbacks.rank_monitor.findings import (
     MIN_STEPS,
     find_dead_matrices,
     find_diverged_matrices,
-    rule_out_collapse,
     with_trend,
 )
 from lightning_sgd.callbacks.rank_monitor.heat_map import STEM, draw_heat_map
@@ -68,6 +76,8 @@ NORM: Literal["frobenius_norm"] = "frobenius_norm"
 MIN_SIDE = 8
 SIZES = Sizes(full=16, smallest=4, final=16)
 """In sixteenths of the work. With less than a quarter, a mean would consist almost entirely of old values."""
+MAX_VALIDATION_BATCHES = 4
+"""Batches of one validation that are tried, as long as their inputs are equal."""
 
 
 @check_arguments
@@ -87,8 +97,9 @@ class RankMonitor(Monitor):
     A LoRA adapter counts as one matrix, its update B·A, whose singular values are computed from the factors. Frozen
     matrices are left out until a measurement finds them trainable; a matrix that is frozen later keeps its last values.
 
-    The features that enter each layer are read in the training steps before a measurement, on rank 0. A warning says
-    if they no longer differ between samples, or if a layer has no live unit. A low rank alone is no such case.
+    The features that enter each layer are read on rank 0, in the training steps before a measurement and in the first
+    batch of a validation. A warning says if those of the model's last layers no longer differ between samples, or if
+    a layer has no live unit. A partial collapse, such as a low rank, gets only its numbers.
 
     .. list-table::
         :header-rows: 1
@@ -147,6 +158,7 @@ class RankMonitor(Monitor):
             without a GradScaler.
         bound_eps: Thresholds of the bound [ε].
         max_overhead: Time budget, as a fraction of the training time; null measures everything at every interval.
+            The features have a second budget of this size.
         save_figure: Save a heat map to the run's folder and to loggers that support figures. Requires the
             ``report`` extra.
         include_frozen: Also measure frozen matrices, and include them in the means.
@@ -228,6 +240,8 @@ class RankMonitor(Monitor):
         self._features = FeatureTracker()
         self._first_step: int | None = None  # until its features are logged
         self._steps_per_batch, self._has_named_unseen = 1, False
+        self._validated_at = 0  # optimizer step
+        self._tries_next_batch = False  # of the validation in progress
         self._timers: list[Timer] = []
         self._early_stops: list[EarlyStopping] = []
         self.matrices: list[WeightMatrix] = []
@@ -266,6 +280,8 @@ class RankMonitor(Monitor):
         self._is_sharded = any(map(is_sharded, pl_module.parameters()))
         self._selected = search_matrices(pl_module, self.include, self.exclude, self.min_side)
         self.matrices = self._wanted()
+        self._features.observer.failure = None
+        self._features.track(self.matrices)  # for the sanity check
         patterns = {"include": self.include, "exclude": self.exclude}
         given = "".join(f", `{k}`={v!r}" for k, v in patterns.items() if v is not None)
         with self.inferring(given or None, None if self.min_side == MIN_SIDE else self.min_side):
@@ -301,15 +317,46 @@ class RankMonitor(Monitor):
         self._timers = [each for each in callbacks if is_instance(each, Timer)]
         self._early_stops = [each for each in callbacks if is_instance(each, EarlyStopping)]
         self._first_step = None if self._features.times else trainer.global_step
+        self._validated_at = trainer.global_step
         super().on_train_start(trainer, pl_module)
 
     def on_train_batch_start(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
     ) -> None:
         """Observe the features of this batch, if it belongs to the first step or a measurement is near."""
-        if self.measure_features and not self._unsupported:
-            is_near = self._first_step is not None or self._is_near(trainer, batch_idx)
-            self._features.begin_batch(trainer, batch, is_near, self._guard.attempt)
+        if not self.measure_features or self._unsupported:
+            return
+        if self._observes_batch(trainer, batch_idx):
+            self._features.begin_batch(trainer, batch)
+        else:
+            self._features.skip_batch()
+
+    def on_validation_batch_start(
+        self,
+        trainer: Trainer,
+        pl_module: LightningModule,
+        batch: Any,
+        batch_idx: int,
+        dataloader_idx: int = 0,
+    ) -> None:
+        """Observe the features of the first batch of a validation within ``fit``."""
+        is_fitting = trainer.state.fn == "fit"
+        if not self.measure_features or self._unsupported or not is_fitting or dataloader_idx:
+            return
+        if batch_idx == 0:
+            self._tries_next_batch = self._observes_validation(trainer)
+            self._validated_at = trainer.global_step
+        if self._tries_next_batch and batch_idx < MAX_VALIDATION_BATCHES:
+            self._features.begin_validation_batch(trainer, batch)
+
+    def on_validation_batch_end(
+        self, trainer: Trainer, pl_module: LightningModule, *args: Any, **kwargs: Any
+    ) -> None:
+        """Judge the features, if they were observed."""
+        outcome = self._features.end_validation_batch(trainer.global_step)
+        self._tries_next_batch = outcome is Outcome.EQUAL_INPUTS
+        if outcome is Outcome.COLLAPSED and self.history.times:
+            self._warn_of_findings(trainer, pl_module)
 
     def on_before_optimizer_step(
         self, trainer: Trainer, pl_module: LightningModule, optimizer: Optimizer
@@ -325,7 +372,8 @@ class RankMonitor(Monitor):
         self._rotation.resume_unfrozen(self.matrices)
         if self.bound is not None:
             self.bound.after_batch()
-        if (unseen := self._features.end_batch()) is not None and not self._has_named_unseen:
+        unseen = self._features.end_batch(trainer.global_step)
+        if unseen is not None and not self._has_named_unseen:
             self._has_named_unseen = True
             if unseen:
                 names = name_first(unseen)
@@ -343,7 +391,7 @@ class RankMonitor(Monitor):
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
     ) -> None:
         """Remove hooks from the modules."""
-        self._features.remove_hooks()
+        self._features.observer.cancel()
         if self.bound is not None:
             self.bound.remove_hooks()
 
@@ -447,38 +495,75 @@ class RankMonitor(Monitor):
         if not (self.measure_features and self._features.measure(trainer, self._is_final)):
             return {}
         latest = self._features.latest()
-        values = {"rank/num_collapsed": float(sum(each.since >= 0 for each in latest.values()))}
+        values = {"rank/num_collapsed": float(self._features.num_collapsed)}
         for key in EXTREMES:
             known = {name: x for name, each in latest.items() if (x := getattr(each, key)) >= 0}
             values |= {f"rank/{key}": fmean(known.values())} if known else {}
             values |= {f"rank/{key}/{name}": x for name, x in known.items() if self.log_layers}
         return values
 
-    def _is_near(self, trainer: Trainer, batch_idx: int) -> bool:
-        """Return whether a measurement may come within the window of batches that begins now."""
-        step, size = trainer.global_step, trainer.accumulate_grad_batches
-        end = batch_idx + (window := self._features.window)
-        is_last = trainer.is_last_batch or end >= trainer.num_training_batches
-        ahead = max((batch_idx % size + window) // size, is_last) * self._steps_per_batch
-        if is_last and self.unit == "epoch" and self.schedule.is_due(self._count(trainer) + 1):
+    def _observes_batch(self, trainer: Trainer, batch_idx: int) -> bool:
+        """Return whether a measurement that gets features may come within the window of batches that begins now."""
+        if self._first_step is not None:
             return True
-        # The final measurement may come early.
-        if is_last and any(each.wait_count + 1 >= each.patience for each in self._early_stops):
+        size = trainer.accumulate_grad_batches
+        window = self._features.window
+        ends_epoch = trainer.is_last_batch or batch_idx + window >= trainer.num_training_batches
+        ahead = max((batch_idx % size + window) // size, ends_epoch) * self._steps_per_batch
+        if self._may_end(trainer, ahead, may_stop_early=ends_epoch):
+            return True
+        is_due = self.is_due(trainer, ahead) or (
+            ends_epoch and self.unit == "epoch" and self.schedule.is_due(self._count(trainer) + 1)
+        )
+        has_begun = self._features.num_batches > 0
+        return is_due and (has_begun or self._can_afford(trainer, Mode.TRAINING))
+
+    def _observes_validation(self, trainer: Trainer) -> bool:
+        """Return whether this validation may be the last one, or else fits the budget."""
+        latest = self._features.verdict.checks.get(Mode.VALIDATION)
+        if latest is not None and latest.step == trainer.global_step:
+            return False  # a resumed run repeats the validation of its checkpoint
+        # The next one would follow after the same number of steps.
+        ahead = max(trainer.global_step - self._validated_at - 1, 0)
+        if trainer.should_stop or self._may_end(trainer, ahead, may_stop_early=True):
+            return True
+        return trainer.sanity_checking or self._can_afford(trainer, Mode.VALIDATION)
+
+    def _may_end(self, trainer: Trainer, ahead: int, *, may_stop_early: bool) -> bool:
+        """Return whether training may end within ``ahead`` optimizer steps."""
+        step = trainer.global_step
+        if may_stop_early and any(x.wait_count + 1 >= x.patience for x in self._early_stops):
             return True
         for timer in self._timers:
             left = timer.time_remaining()
             if left is not None and left * step <= 2 * ahead * timer.time_elapsed():
                 return True
-        return self.is_due(trainer, ahead) or step + ahead >= self._run_length
+        return step + ahead >= self._run_length
 
-    def _look_if_affordable(self, *args: Any, **kwargs: Any) -> None:
-        super()._look_if_affordable(*args, **kwargs)
+    def _can_afford(self, trainer: Trainer, mode: Mode) -> bool:
+        """Return whether the features' own budget, which training and validation halve, allows another batch."""
+        budget = math.inf
+        if self.schedule.max_overhead is not None:
+            num_modes = 2 if trainer.enable_validation else 1
+            budget = PLANNED * self.schedule.max_overhead * self._seconds() / num_modes
+        return self._features.can_afford(mode, budget)
+
+    def _look_if_affordable(self, trainer: Trainer, *args: Any, **kwargs: Any) -> None:
+        super()._look_if_affordable(trainer, *args, **kwargs)
         self._features.num_batches = 0
-        self._features.remove_hooks()  # of a last batch that the module has skipped
+        self._features.observer.cancel()  # of a last batch that the module has skipped
+        if kwargs.get("last") and self.measure_features and not self._unsupported:
+            self._features.share_verdict(trainer)
+            # A validation may have followed the final measurement.
+            count = self._features.num_collapsed
+            if self._last_values.get("rank/num_collapsed", count) != count:
+                self._log(trainer, {"rank/num_collapsed": count}, num_uncounted=0)
 
-    def _charge(self, trainer: Trainer, kind: LookKind, count: int, seconds: float) -> None:
-        observing, self._features.seconds = self._features.seconds, 0.0
-        super()._charge(trainer, kind, count, seconds + observing)
+    def _describe_overhead(self) -> str:
+        seconds = sum(self._features.observer.seconds.values())
+        schedule = replace(self.schedule, spent=self.schedule.spent + seconds)
+        said = describe_overhead(schedule, self._seconds_before - seconds)
+        return said if self._last_keys else ""
 
     def _adapters(self) -> dict[int, AdapterRank]:
         """Return the latest effective rank of each adapter, by column."""
@@ -523,12 +608,12 @@ class RankMonitor(Monitor):
         problems = [
             find_diverged_matrices(history, names),
             find_dead_matrices(history, names),
-            find_collapse(latest),
+            *find_feature_problems(self._features, end),
         ]
         adapter_finding = self._judge_adapters(adapters, end)
         findings = [each for each in (*problems, adapter_finding) if each]
         if not any(problems) and all(each.severity != "warning" for each in findings):
-            findings.append(rule_out_collapse(self._features, end, pl_module))
+            findings.append(rule_out_collapse(self._features, end))
 
         # The numbers follow the first verdict.
         verdict = findings.pop(0)
@@ -545,7 +630,7 @@ class RankMonitor(Monitor):
         """Return a divergence or a collapse. Vanished matrices may yet grow."""
         problems = (
             find_diverged_matrices(self.history, self._names),
-            find_collapse(self._features.latest()),
+            *find_feature_problems(self._features, end=None),
         )
         return [each for each in problems if each]
 
@@ -583,7 +668,7 @@ class RankMonitor(Monitor):
         self._bound_state = state_dict["bound"]
         self._names = list(state_dict["names"])
         self._rotation = Rotation(**state_dict.get("rotation", {}))
-        self._features.load_state_dict(state_dict.get("features", {}))
+        self._features.load_state_dict(state_dict.get("features", {}), self._names)
 
     def _bounds(self, table: Tensor) -> dict[str, float]:
         if self.bound is None:

@@ -1,12 +1,12 @@
-"""The private names of torch that the capture of losses relies on. Each has a contract test.
+"""The private names of torch that the capture of losses and the hooks on features rely on. Each has a contract test.
 
-No name has a default: without one, the capture or its gradient probe is off.
+No name has a default: without one, the capture, its gradient probe or the measurement of features is off.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from operator import attrgetter
 from types import SimpleNamespace
 from typing import Any
@@ -52,6 +52,11 @@ def is_transformed() -> bool:
     return torch._C._are_functorch_transforms_active()
 
 
+def is_in_backward() -> bool:
+    """Return whether autograd is running a backward pass on this thread."""
+    return torch._C._current_graph_task_id() != -1
+
+
 def is_recomputed() -> bool:
     """Return whether activation checkpointing will repeat the current call, which no recorder sees then."""
     hooks = torch._C._autograd._top_saved_tensors_default_hooks(True)
@@ -80,6 +85,13 @@ def current_mode() -> object:
 def without_current_mode() -> Any:
     """Suspend the innermost ``TorchFunctionMode``."""
     return torch.overrides._pop_mode_temporarily()
+
+
+@contextmanager
+def without_modes() -> Iterator[None]:
+    """Suspend all function and dispatch modes, and the ``__torch_function__`` of subclasses."""
+    with torch._C.DisableTorchFunction(), torch.utils._python_dispatch._disable_current_modes():
+        yield
 
 
 def base_of(tensor: Tensor) -> Tensor | None:

@@ -145,6 +145,7 @@ NAMES = {
     "callbacks.priority_sampling.borrowed:avoid_reentrant_checkpoints": (
         "_capture.loss_listener:avoid_reentrant_checkpoints"
     ),
+    "callbacks.rank_monitor.collapse:Summary": "callbacks.rank_monitor.summaries:Summary",
     "callbacks.tail_averaging.tail_averaging:_LoopPatches": "callbacks.tail_averaging.tail_averaging:LoopPatches",
     "functional.flat_buffers:accumulation_dtype": "functional.precision:accumulation_dtype",
     "functional.flat_gradients:layout": "strategies._comm.fingerprints:layout",

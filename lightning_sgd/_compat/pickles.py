@@ -34,8 +34,10 @@ from lightning_sgd.callbacks.byzantine_monitor import ByzantineMonitor
 from lightning_sgd.callbacks.communication_monitor.communication_monitor import CommunicationMonitor
 from lightning_sgd.callbacks.hard_sample_monitor.hard_sample_monitor import HardSampleMonitor
 from lightning_sgd.callbacks.hard_sample_monitor.table import SampleTable
-from lightning_sgd.callbacks.rank_monitor.collapse import Summary
+from lightning_sgd.callbacks.rank_monitor.collapse import CollapseJudge
+from lightning_sgd.callbacks.rank_monitor.dead_units import DeadUnitJudge
 from lightning_sgd.callbacks.rank_monitor.features import FeatureTracker
+from lightning_sgd.callbacks.rank_monitor.observer import FeatureObserver
 from lightning_sgd.callbacks.rank_monitor.rank_monitor import RankMonitor
 from lightning_sgd.callbacks.tail_averaging._own_average import OwnAverage
 from lightning_sgd.callbacks.tail_averaging.averaged_weights import AveragedWeights
@@ -125,7 +127,12 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "deviations": lambda old: {kind: RejectionTally(old.horizon) for kind in DEVIATIONS}
     },
     CommunicationMonitor: {"_batch_sizes": lambda _: [], "_step_clock": None, "_stopped_at": None},
-    FeatureTracker: {"_batch_size": torch.nan, "_rows_per_sample": lambda _: {}},
+    FeatureTracker: {
+        "num_collapsed": 0,
+        "observer": lambda _: FeatureObserver(),
+        "_collapse": lambda _: CollapseJudge(),
+        "_dead_units": lambda _: DeadUnitJudge(),
+    },
     GradientCollector: {"_sampled_at": -1, "kept": lambda _: KeptBatches()},
     GradientWindow: {"_began_at": 0},
     Guard: {
@@ -149,6 +156,8 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "_has_named_unseen": False,
         "_steps_per_batch": 1,
         "_timers": lambda _: [],
+        "_tries_next_batch": False,
+        "_validated_at": 0,
     },
     SampleTable: {
         "contributions": lambda _: torch.zeros(0, 0, device="cpu"),
@@ -157,7 +166,6 @@ DEFAULTS: dict[type, dict[str, Default]] = {
     },
     StepMonitor: {"_source": lambda old: _take(old, "recorder", None) or Collected()},
     Successive: {"_moving_sums": lambda old: padded_sums(_take(old, "_recent", torch.zeros(0)))},
-    Summary: {"rows_per_sample": torch.nan},
     TailAveraging: {
         "keep_average": False,
         "_loop_patches": lambda _: LoopPatches(),

@@ -170,6 +170,7 @@ def test_cheap_looks_go_on_between_full_looks(tmp_path, monkeypatch, caplog):
     assert "in 25 steps" in caplog.text
 
 
+@pytest.mark.filterwarnings("ignore:RankMonitor found that the features")  # under the decay
 @pytest.mark.parametrize("epochs", [1, 3, 20])
 @pytest.mark.parametrize("cost", [0.001, 0.003, 0.01])
 def test_defaults_give_five_points_for_three_percent(tmp_path, monkeypatch, cost, epochs):
@@ -222,7 +223,7 @@ def test_a_matrix_that_shrinks_to_nothing_is_named_dead_and_left_out(tmp_path, c
 
     monitor = watch(every_n_steps=1, tol=[0.01])
     run = trainer(tmp_path, callbacks=[Kill(), monitor])
-    with caplog.at_level(logging.INFO), pytest.warns(UserWarning, match="features collapsed"):
+    with caplog.at_level(logging.INFO):
         run.fit(Wide(), batches())
     assert run.callback_metrics["rank/num_dead"] == 1
     alone = by_numpy(run.lightning_module.net[2].weight)["rank/effective_rank"]
@@ -238,6 +239,8 @@ def test_two_ranks_share_the_work_and_agree(tmp_path):
             torch.save(table, tmp_path / f"{trainer.world_size}-{trainer.global_rank}.pt")
             rank = trainer.callback_metrics["rank/feature_rank"]
             torch.save(rank, tmp_path / f"features-{trainer.world_size}-{trainer.global_rank}.pt")
+            details = trainer.callbacks[0].findings[0].details
+            (tmp_path / f"{trainer.world_size}-{trainer.global_rank}.txt").write_text(details)
 
     for devices in (1, 2):
         ddp = DDPStrategy(start_method="fork", timeout=HANG_TIMEOUT)
@@ -256,6 +259,9 @@ def test_two_ranks_share_the_work_and_agree(tmp_path):
     assert (
         len({float(torch.load(tmp_path / f"features-{n}.pt")) for n in ("1-0", "2-0", "2-1")}) == 1
     )
+    # Only rank 0 observes the features.
+    (details,) = {(tmp_path / f"{n}.txt").read_text() for n in ("2-0", "2-1")}
+    assert "variation between samples" in details
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Contracts of the private names of torch that the capture of losses uses. Run them first after upgrading torch."""
+"""Contracts of the private names of torch behind losses and features. Run them first after upgrading torch."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from packaging.version import Version
 from torch.autograd.graph import save_on_cpu
 from torch.overrides import BaseTorchFunctionMode
 from torch.utils.checkpoint import checkpoint
+from torch.utils.flop_counter import FlopCounterMode
 
 from lightning_sgd._capture import torch_internals as internals
 
@@ -31,6 +32,7 @@ def test_no_other_module_of_the_capture_names_them(root):
         "lightning_sgd/_capture",
         "callbacks/priority_sampling",
         "callbacks/hard_sample_monitor",
+        "callbacks/rank_monitor",
     )
     files = [file for folder in folders for file in (root / folder).glob("*.py")]
     assert [x.name for x in files if pattern.search(x.read_text("utf-8"))] == ["torch_internals.py"]
@@ -40,6 +42,28 @@ def test_a_transform_is_noticed():
     seen = []
     torch.vmap(lambda x: seen.append(internals.is_transformed()) or x)(torch.ones(2))
     assert [*seen, internals.is_transformed()] == [True, False]
+
+
+def test_a_backward_pass_is_noticed():
+    seen, x = [], leaf()
+    x.register_hook(lambda _: seen.append(internals.is_in_backward()))
+    x.sum().backward()
+    assert [*seen, internals.is_in_backward()] == [True, False]
+
+
+def test_suspended_modes_see_no_operator():
+    class Calls(BaseTorchFunctionMode):
+        def __torch_function__(self, function, *args, **kwargs):
+            seen.append(function)
+            return super().__torch_function__(function, *args, **kwargs)
+
+    seen, x = [], leaf()
+    with FlopCounterMode(display=False) as counter, Calls():
+        with internals.without_modes():
+            torch.inner(x, x)
+        assert (seen, counter.get_total_flops()) == ([], 0)
+        torch.inner(x, x)
+    assert (seen, counter.get_total_flops()) == ([torch.inner], 24)
 
 
 def test_checkpointing_is_told_from_other_hooks():

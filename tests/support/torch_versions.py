@@ -24,3 +24,10 @@ def scripted(module):
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "`torch.jit.")
         return torch.jit._script.script(module)
+
+
+def traced(module, x):
+    """Trace a module, with a function that torch 2.16 has made private."""
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "`torch.jit.")
+        return torch.jit._trace.trace(module, x)
