@@ -1,7 +1,7 @@
-"""RankMonitor on broken and healthy runs: what it measures in the features, what it says, and what that costs.
+"""RankMonitor at its defaults on collapsed and healthy runs: what it says, and what that costs.
 
-The small models train on scikit-learn's digits. ``pretrained`` downloads two models, and needs the ``huggingface``
-extra and Debian's ``dataset-fashion-mnist``.
+The small models need the ``huggingface`` extra. ``pretrained`` also downloads two models, and needs Debian's
+``dataset-fashion-mnist``.
 
     python -m benchmarks.feature_collapse --output docs/results
 """
@@ -9,74 +9,53 @@ extra and Debian's ``dataset-fashion-mnist``.
 from __future__ import annotations
 
 import time
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import pairwise, product
+from itertools import count
 from pydoc_data.topics import topics
 from statistics import fmean
 from typing import Any, NamedTuple
 
 import torch
+import transformers
 from lightning.pytorch import Callback, LightningModule, Trainer
-from sklearn.datasets import load_digits
 from torch import Tensor, nn
 from torch.nn import functional
-from torch.utils.data import DataLoader, StackDataset, TensorDataset
+from torch.utils.data import StackDataset
 
-from benchmarks._shared import argument_parser, publish, silence, table_head
+from benchmarks._architectures import ARCHITECTURES, IMAGES, LABELS, Task, bert, detr, mlp
+from benchmarks._shared import argument_parser, publish, silence, table_head, table_row
+from benchmarks.pretrained import workloads
 from lightning_sgd import RankMonitor
-from lightning_sgd.callbacks.rank_monitor.feature_hooks import DATA
 from lightning_sgd.study.idx import DEBIAN_FOLDER, read_split
 
-DIGITS = load_digits()
-IMAGES, LABELS = torch.tensor(DIGITS.data).float() / 16, torch.tensor(DIGITS.target)
-FINDINGS = "Loss", "Rank of the weights", "Feature rank", "Variation", "Dead units", "Finding"
+PIXELS = IMAGES.flatten(1)
 HOOKS = (
     "on_fit_start",
     "on_train_start",
     "on_train_batch_start",
     "on_before_optimizer_step",
     "on_train_batch_end",
+    "on_validation_batch_start",
+    "on_validation_batch_end",
     "on_train_epoch_end",
     "on_train_end",
 )
+TIMES = "Time", "Overhead", "Of that, features"
+WORDS = {
+    "feature_collapse": "**collapsed**",
+    "dead_units": "**dead units**",
+    "dead_matrices": "**dead matrices**",
+    "diverged": "**diverged**",
+    "no_collapse": "ok",
+    "collapse_inconclusive": "inconclusive",
+}
 
 
-def classify(module: Task, x: Tensor, y: Tensor) -> Tensor:
+def classify(net: nn.Module, x: Tensor, labels: Tensor) -> Tensor:
     """Return the cross-entropy."""
-    return functional.cross_entropy(module.net(x), y)
-
-
-class Task(LightningModule):
-    """A network that Adam trains on the digits."""
-
-    def __init__(
-        self,
-        net: nn.Module,
-        loss: Callable[[Any, Tensor, Tensor], Tensor] = classify,
-        lr: float = 1e-3,
-        steps: int = 600,
-        batch_size: int = 32,
-        warm_up: int = 1,
-    ) -> None:
-        super().__init__()
-        self.net, self.loss, self.lr, self.steps = net, loss, lr, steps
-        self.batch_size, self.warm_up = batch_size, warm_up
-
-    def training_step(self, batch: list[Tensor]) -> Tensor:
-        """Return the loss."""
-        return self.loss(self, *batch)
-
-    def train_dataloader(self) -> DataLoader[Any]:
-        """Shuffle the digits."""
-        return DataLoader(TensorDataset(IMAGES, LABELS), self.batch_size, shuffle=True)
-
-    def configure_optimizers(self) -> Any:
-        """Warm up linearly."""
-        optimizer = torch.optim.Adam(self.parameters(), self.lr)
-        schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1 / self.warm_up, 1, self.warm_up)
-        return [optimizer], [{"scheduler": schedule, "interval": "step"}]
+    return functional.cross_entropy(net(x), labels)
 
 
 class Apply(nn.Module):
@@ -87,90 +66,103 @@ class Apply(nn.Module):
         self.forward = function
 
 
-def mlp(*sizes: int, norm: bool = False) -> nn.Sequential:
-    """Stack linear layers and ReLUs."""
-    layers: list[nn.Module] = []
-    for before, after in pairwise(sizes):
-        layers += [nn.Linear(before, after), *[nn.BatchNorm1d(after)] * norm, nn.ReLU()]
-    return nn.Sequential(*layers[: -1 - norm])
-
-
-def transformer(norm_first: bool, dropout: float = 0.0, **settings: Any) -> Task:
-    """Six layers of width 32, for which each row of an image is a token."""
+def transformer(*, norm_first: bool = False, dropout: float = 0.0) -> Task:
+    """Six layers of width 32 without a warm-up, for which each row of an image is a token."""
     block = partial(nn.TransformerEncoderLayer, 32, 2, 64, dropout, batch_first=True)
     blocks = (block(norm_first=norm_first) for _ in range(6))
-    tokens, pool = nn.Unflatten(1, (8, 8)), Apply(lambda x: x.mean(1))
-    net = nn.Sequential(tokens, nn.Linear(8, 32), *blocks, pool, nn.Linear(32, 10))
-    return Task(net, **{"lr": 0.01, "steps": 200} | settings)
+    net = nn.Sequential(nn.Linear(8, 32), *blocks, Apply(lambda x: x.mean(1)), nn.Linear(32, 10))
+    return Task(net, classify, [IMAGES[:, 0], LABELS], epochs=5, lr=0.02)
 
 
-def simsiam(stops_gradient: bool) -> Task:
-    """Two noisy views, an encoder with batch normalization, and a predictor."""
-
-    def loss(module: Any, x: Tensor, _: Tensor) -> Tensor:
-        encoder, predictor = module.net
-        first, second = (encoder(x + 0.3 * torch.randn_like(x)) for _ in range(2))
-        pairs = (first, second), (second, first)
-        targets = ((predictor(a), b.detach() if stops_gradient else b) for a, b in pairs)
-        return -torch.stack([functional.cosine_similarity(*each) for each in targets]).mean()
-
-    net = nn.ModuleList([mlp(64, 128, 128, 64, norm=True), mlp(64, 16, 64, norm=True)])
-    return Task(net, loss, lr=0.01, steps=1000, batch_size=128)
+def cnn(activation: Callable[[], nn.Module], lr: float) -> Task:
+    """Four convolutions without normalization."""
+    layers: list[nn.Module] = []
+    for channels in (1, 16, 16, 16):
+        layers += [nn.Conv2d(channels, 16, 3, padding=1), activation()]
+    net = nn.Sequential(*layers, nn.Flatten(), nn.Linear(16 * 64, 10))
+    return Task(net, classify, [IMAGES, LABELS], epochs=10, lr=lr)
 
 
-def tasks(steps_per_task: int) -> Task:
-    """A ReLU network whose classes are permuted at intervals."""
-
-    def loss(module: Task, x: Tensor, y: Tensor) -> Tensor:
-        seed = torch.Generator().manual_seed(module.global_step // steps_per_task)
-        return classify(module, x, torch.randperm(10, generator=seed)[y])
-
-    return Task(mlp(64, 64, 64, 64, 10), loss, lr=0.03, steps=3000)
+def _views(encoder: nn.Module, x: Tensor) -> list[Tensor]:
+    return [encoder(x + 0.3 * torch.randn_like(x)) for _ in range(2)]
 
 
-def cnn() -> Task:
-    """Two convolutions with batch normalization."""
-    layers = [nn.Conv2d(1, 16, 3, padding=1), nn.BatchNorm2d(16), nn.ReLU()]
-    layers += [nn.Conv2d(16, 32, 3, stride=2), nn.BatchNorm2d(32), nn.ReLU()]
-    return Task(
-        nn.Sequential(nn.Unflatten(1, (1, 8, 8)), *layers, nn.Flatten(), nn.Linear(288, 10))
-    )
+def siamese(lr: float) -> Task:
+    """Two noisy views are drawn together, and nothing keeps different images apart."""
+
+    def loss(net: nn.Module, x: Tensor) -> Tensor:
+        return functional.mse_loss(*map(functional.normalize, _views(net, x)))
+
+    net = mlp(64, 128, 128, 64, activation=nn.Tanh)
+    return Task(net, loss, [PIXELS], epochs=40, lr=lr, batch_size=128)
 
 
-def lstm() -> Task:
-    """An LSTM over the rows of an image."""
-    layers = nn.LSTM(8, 32, batch_first=True), Apply(lambda x: x[0][:, -1]), nn.Linear(32, 10)
-    return Task(nn.Sequential(nn.Unflatten(1, (8, 8)), *layers), lr=0.01)
+def simsiam(*, stops_gradient: bool) -> Task:
+    """The same with batch normalization and a predictor."""
+
+    def normalized(*sizes: int) -> nn.Sequential:
+        return mlp(*sizes, activation=lambda: nn.Sequential(nn.BatchNorm1d(sizes[1]), nn.ReLU()))
+
+    def loss(net: nn.ModuleList, x: Tensor) -> Tensor:
+        encoder, predictor = net
+        views = _views(encoder, x)
+        targets = [view.detach() if stops_gradient else view for view in reversed(views)]
+        pairs = zip(map(predictor, views), targets, strict=True)
+        return -torch.stack([functional.cosine_similarity(*pair) for pair in pairs]).mean()
+
+    net = nn.ModuleList([normalized(64, 128, 128, 64), normalized(64, 16, 64)])
+    return Task(net, loss, [PIXELS], epochs=70, lr=0.01, batch_size=128)
 
 
-PAIRS: dict[str, Callable[[], Task]] = {
-    "Post-norm transformer, no warm-up": partial(transformer, False),
-    "Pre-norm transformer": partial(transformer, True),
-    "SimSiam without stop-gradient": partial(simsiam, False),
-    "SimSiam": partial(simsiam, True),
-    "ReLU network, 150 tasks": partial(tasks, 20),
-    "ReLU network, one task": partial(tasks, 3000),
-}
-OTHERS: dict[str, Callable[[], Task]] = {
-    "Classifier": lambda: Task(mlp(64, 128, 128, 32, 10), steps=3000),
-    "Classifier, batch size 1": lambda: Task(mlp(64, 64, 16, 10), batch_size=1),
-    "Binary classifier": lambda: Task(
-        mlp(64, 64, 16, 16, 1),
-        lambda m, x, y: functional.binary_cross_entropy_with_logits(m.net(x)[:, 0], y % 2.0),
-    ),
-    "Regression": lambda: Task(
-        mlp(64, 64, 16, 16, 1),
-        lambda m, x, y: functional.mse_loss(m.net(x)[:, 0], y + 100.0),
-        lr=0.01,
-        steps=2000,
-    ),
-    "Autoencoder": lambda: Task(
-        mlp(64, 32, 8, 32, 64), lambda m, x, _: functional.mse_loss(m.net(x), x)
-    ),
-    "CNN": cnn,
-    "LSTM": lstm,
-    "Post-norm transformer, warm-up": partial(transformer, False, 0.1, lr=1e-3, warm_up=50),
-    "Collapsed, but missed: post-norm, dropout 0.1": partial(transformer, False, 0.1),
+def changing_tasks() -> Task:
+    """A ReLU network whose classes are permuted every 20 batches."""
+
+    def loss(net: nn.Module, x: Tensor, labels: Tensor) -> Tensor:
+        generator = torch.Generator().manual_seed(next(batches) // 20)
+        return classify(net, x, torch.randperm(10, generator=generator)[labels])
+
+    batches = count()
+    return Task(mlp(64, 64, 64, 64, 10), loss, [PIXELS, LABELS], epochs=30, lr=0.03)
+
+
+def regression() -> Task:
+    """Targets around 100, for which the last features rightly vary little."""
+
+    def loss(net: nn.Module, x: Tensor, labels: Tensor) -> Tensor:
+        return functional.mse_loss(net(x)[:, 0], labels + 100.0)
+
+    return Task(mlp(64, 64, 16, 16, 1), loss, [PIXELS, LABELS], epochs=35, lr=0.01)
+
+
+def long_bert() -> Task:
+    """A run in which the first and the final measurement weigh less."""
+    task = bert()
+    task.epochs *= 10
+    return task
+
+
+RUNS: dict[str, dict[str, Callable[[], Task]]] = {
+    "collapsed": {
+        "Post-norm transformer": transformer,
+        "Post-norm transformer, dropout 0.1": partial(transformer, dropout=0.1),
+        "BERT, learning rate 0.03": partial(bert, lr=0.03),
+        "DETR, learning rate 0.03": partial(detr, lr=0.03),
+        "CNN with tanh": partial(cnn, nn.Tanh, lr=0.3),
+        "CNN with ReLU": partial(cnn, nn.ReLU, lr=0.1),
+        "Siamese network without negatives": partial(siamese, lr=0.05),
+        "ReLU network on changing tasks": changing_tasks,
+    },
+    "partly collapsed": {
+        "Siamese network at a fifth of that rate": partial(siamese, lr=0.01),
+        "SimSiam without stop-gradient": partial(simsiam, stops_gradient=False),
+    },
+    "healthy": {
+        "SimSiam": partial(simsiam, stops_gradient=True),
+        "Pre-norm transformer, dropout 0.1": partial(transformer, norm_first=True, dropout=0.1),
+        "Regression around 100": regression,
+        **ARCHITECTURES,
+        "BERT, ten times as long": long_bert,
+    },
 }
 
 
@@ -188,125 +180,124 @@ class Losses(Callback):
 
 
 class Result(NamedTuple):
-    """The cells of a row in the table of findings, and in that of times."""
+    """One run; ``seconds`` are those of training without the monitor, and the overheads are fractions of them."""
 
-    findings: str
-    times: str
+    loss: float
+    verdict: str
+    feature_rank: float
+    seconds: float
+    overhead: float
+    overhead_of_features: float
+
+    def times(self) -> tuple[str, str, str]:
+        """Return the last cells of a row."""
+        return f"{self.seconds:.0f} s", f"{self.overhead:.1%}", f"{self.overhead_of_features:.1%}"
 
 
-def run(module: LightningModule, steps: int, **settings: Any) -> Result:
-    """Train with the monitor, and time its hooks, also those within the step."""
-    monitor, losses = RankMonitor(save_figure=False, **settings), Losses()
-    spent, features = defaultdict[str, float](float), monitor._features
+def run(module: LightningModule, **settings: Any) -> Result:
+    """Train with the monitor, and time its hooks, also those within the steps."""
+    monitor = RankMonitor(save_figure=False)
+    losses = Losses()
+    observing = monitor._features.observer.seconds
+    other_seconds = 0.0
 
-    def timed(name: str, function: Callable[..., object], *args: Any) -> object:
-        if name == "end_batch" and features._hooks:
-            spent["in the step"] += features._hooks.seconds
-        begin, result = time.perf_counter(), function(*args)
-        spent[name] += time.perf_counter() - begin
-        return result
+    def timed(hook: Callable[..., None], *args: Any) -> None:
+        nonlocal other_seconds
+        begin = time.perf_counter() - sum(observing.values())
+        hook(*args)
+        other_seconds += time.perf_counter() - sum(observing.values()) - begin
 
-    for owner, name in *product([monitor], (*HOOKS, "_record_features")), (features, "end_batch"):
-        setattr(owner, name, partial(timed, name, getattr(owner, name)))
+    for name in HOOKS:
+        setattr(monitor, name, partial(timed, getattr(monitor, name)))
     quiet: dict[str, Any] = dict.fromkeys(
         ["logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"], False
     )
-    trainer = Trainer(
-        accelerator="cpu",
-        max_steps=steps,
-        limit_val_batches=0,
-        callbacks=[monitor, losses],
-        **quiet,
-    )
-    timed("fit", trainer.fit, module)
-    total = sum(spent[name] for name in (*HOOKS, "in the step"))
-    own = sum(
-        spent[x] for x in ("on_train_batch_start", "in the step", "end_batch", "_record_features")
-    )
-    seconds, metrics = spent["fit"] - total, trainer.callback_metrics
-    layers = [each for each in features.latest().values() if each.origin > DATA]
-    said = monitor.findings[0].summary
-    cells = (
-        f"{fmean(losses.values):.2f}",
-        f"{metrics['rank/effective_rank']:.1f}",
-        f"{min(each.feature_rank for each in layers):.1f}".replace("nan", "–"),
-        f"{min(each.feature_variation for each in layers):.2g}".replace("nan", "–"),
-        f"{max(each.dead_fraction for each in layers):.0%}",
-        said.partition(",")[0] if metrics["rank/num_collapsed"] else "–",
-    )
-    times = f"{seconds:.0f} s | {len(features.times)} | {total / seconds:.1%} | {own / seconds:.1%}"
-    return Result(" | ".join(cells), times)
+    trainer = Trainer(accelerator="cpu", callbacks=[monitor, losses], **quiet, **settings)
+    begin = time.perf_counter()
+    trainer.fit(module)
+    own_seconds = other_seconds + sum(observing.values())
+    seconds = time.perf_counter() - begin - own_seconds
+    verdict = next(WORDS[each.code] for each in monitor.findings if each.code in WORDS)
+    feature_rank = float(trainer.callback_metrics["rank/feature_rank"])
+    overheads = own_seconds / seconds, sum(observing.values()) / seconds
+    return Result(fmean(losses.values), verdict, feature_rank, seconds, *overheads)
 
 
-def small(runs: dict[str, Callable[[], Task]], seed: int) -> Iterator[str]:
-    """Yield a row for each run. Without a time budget, the measurements are repeatable."""
-    yield table_head("Run", *FINDINGS)
-    for name, build in runs.items():
-        torch.manual_seed(seed)
-        module = build()
-        yield f"| {name} | {run(module, module.steps, max_overhead=None).findings} |"
+def final_variation(task: Task) -> str:
+    """Measure, without the monitor, how much the input of the last layer that runs varies between 32 samples."""
+    inputs = []
+    for layer in task.modules():
+        if isinstance(layer, nn.Linear):
+            layer.register_forward_pre_hook(lambda _, args: inputs.append(args[0].detach()))
+    task.eval().validation_step(list(task.samples[:32]))
+    x = [each for each in inputs if len(each) == 32][-1].double()
+    return f"{(x - x.mean(0)).square().sum() / x.square().sum().clamp_min(1e-300):.1g}"
+
+
+def small(seed: int) -> Iterator[str]:
+    """Yield a row for each run, which trains once with a validation after each epoch and once without."""
+    titles = "Loss", "Variation", "Feature rank", "With validation", "Without", *TIMES
+    yield table_head("Run", "Truth", *titles)
+    run(bert(), max_steps=2)  # the first run imports modules
+    for truth, builders in RUNS.items():
+        for name, build in builders.items():
+            torch.manual_seed(seed)
+            task = build()
+            without = run(task, max_epochs=task.epochs, limit_val_batches=0)
+            torch.manual_seed(seed)
+            task = build()
+            result = run(task, max_epochs=task.epochs)
+            numbers = f"{result.loss:.2f}", final_variation(task), f"{result.feature_rank:.1f}"
+            yield table_row(name, truth, *numbers, result.verdict, without.verdict, *result.times())
+
+
+def _texts(name: str, module: Any) -> StackDataset[Any]:
+    tokenizer = transformers.AutoTokenizer.from_pretrained(name)
+    tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
+    lines = [x for text in topics.values() for x in text.splitlines() if len(x.split()) > 3]
+    columns = tokenizer(
+        lines, padding="max_length", truncation=True, max_length=16, return_tensors="pt"
+    )
+    labels = columns["input_ids"].where(columns["attention_mask"].bool(), -100)
+    if not module.samples[0]["labels"].ndim:
+        labels = torch.tensor([int(line.startswith(" ")) for line in lines])
+    return StackDataset(**columns, labels=labels)
+
+
+def _images(_: Any) -> StackDataset[Any]:
+    pixels, labels = (each[:4000] for each in read_split(DEBIAN_FOLDER, "train"))
+    pixels = functional.interpolate(pixels[:, None] / 255, 64).expand(-1, 3, -1, -1)
+    columns: dict[str, Any] = {"pixel_values": pixels, "labels": labels}
+    return StackDataset(**columns)
 
 
 def pretrained(seed: int) -> Iterator[str]:
-    """Yield the findings and the overhead at the defaults, for Hugging Face's models on real data."""
-    import transformers
-
-    from benchmarks.pretrained import workloads
-
-    def texts(module: Any, name: str) -> StackDataset[Any]:
-        tokenizer = transformers.AutoTokenizer.from_pretrained(name)
-        tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
-        lines = [x for text in topics.values() for x in text.splitlines() if len(x.split()) > 3]
-        columns = tokenizer(
-            lines, padding="max_length", truncation=True, max_length=16, return_tensors="pt"
-        )
-        labels = columns["input_ids"].where(columns["attention_mask"].bool(), -100)
-        if not module.samples[0]["labels"].ndim:
-            labels = torch.tensor([int(line.startswith(" ")) for line in lines])
-        return StackDataset(**columns, labels=labels)
-
-    def images(_: Any) -> StackDataset[Any]:
-        pixels, labels = (each[:4000] for each in read_split(DEBIAN_FOLDER, "train"))
-        pixels = functional.interpolate(pixels[:, None] / 255, 64).expand(-1, 3, -1, -1)
-        columns: dict[str, Any] = {"pixel_values": pixels, "labels": labels}
-        return StackDataset(**columns)
-
+    """Yield a row for each of Hugging Face's models on real data, with a validation every 100 of 400 steps."""
     runs: dict[str, tuple[Any, Any]] = {
-        "distilgpt2 with LoRA": (
-            workloads.distilgpt2,
-            partial(texts, name="distilbert/distilgpt2"),
-        ),
-        "MiniLM": (workloads.minilm, partial(texts, name="sentence-transformers/all-MiniLM-L6-v2")),
-        "ResNet-18": (workloads.resnet18, images),
+        "distilgpt2 with LoRA": (workloads.distilgpt2, partial(_texts, "distilbert/distilgpt2")),
+        "MiniLM": (workloads.minilm, partial(_texts, "sentence-transformers/all-MiniLM-L6-v2")),
+        "ResNet-18": (workloads.resnet18, _images),
     }
-    results = {}
+    validation = {"val_check_interval": 100, "check_val_every_n_epoch": None}
+    yield table_head("Run", "Loss", "Feature rank", "Finding", *TIMES)
     for name, (build, data) in runs.items():
         torch.manual_seed(seed)
         module = build()
         module.samples = data(module)
-        results[name] = run(module, 400)
-    yield table_head("Run", *FINDINGS)
-    yield from (f"| {name} | {result.findings} |" for name, result in results.items())
-    results = {f"{name}, 400 steps": result for name, result in results.items()}
-    results["Small transformer, 1,000 steps"] = run(transformer(True), 1000)
-    results["Small MLP, 10,000 steps"] = run(Task(mlp(64, 128, 128, 32, 10)), 10_000)
-    yield ""
-    yield table_head("Run", "Training", "Measurements", "Overhead", "Of that, features")
-    yield from (f"| {name} | {result.times} |" for name, result in results.items())
+        result = run(module, max_steps=400, limit_val_batches=2, **validation)
+        numbers = f"{result.loss:.2f}", f"{result.feature_rank:.1f}"
+        yield table_row(name, *numbers, result.verdict, *result.times())
 
 
 def main() -> None:
     """Measure and print."""
-    parts: dict[str, Callable[[int], Iterator[str]]] = {
-        "pairs": partial(small, PAIRS),
-        "others": partial(small, OTHERS),
-        "pretrained": pretrained,
-    }
+    parts = {"small": small, "pretrained": pretrained}
     parser = argument_parser(__doc__, output="FOLDER")
     parser.add_argument("--parts", nargs="+", choices=list(parts), default=list(parts))
     parser.add_argument("--seed", type=int, default=0, help="seed of weights and batches")
     options = parser.parse_args()
     torch.set_num_threads(1)
+    torch.set_flush_denormal(True)  # collapsed runs would spend their time on subnormal numbers
     silence()
     for name in options.parts:
         line = f"`python -m benchmarks.feature_collapse --parts {name}`"

@@ -69,9 +69,11 @@ class FeatureTracker:
         self._max_rows = min(max(MAX_ELEMENTS // max(width, 1), MIN_ROWS), MAX_ROWS)
         self.num_bytes = 4 * width * self._max_rows
 
-    def can_afford(self, mode: Mode, budget: float) -> bool:
-        """Return whether to observe a mode again, which may take ``budget`` seconds of the run so far."""
-        return self.observer.seconds[mode] <= budget or self.verdict.awaits_confirmation(mode)
+    def can_afford(self, mode: Mode, budget: float, num_modes: int) -> bool:
+        """Return whether to observe a mode again; all modes together may have taken ``budget`` seconds so far."""
+        seconds = self.observer.seconds
+        has_time = sum(seconds.values()) <= budget and seconds[mode] <= budget / num_modes
+        return has_time or self.verdict.awaits_confirmation(mode)
 
     # Steps.
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -541,12 +540,11 @@ class RankMonitor(Monitor):
         return step + ahead >= self._run_length
 
     def _can_afford(self, trainer: Trainer, mode: Mode) -> bool:
-        """Return whether the features' own budget, which training and validation halve, allows another batch."""
-        budget = math.inf
-        if self.schedule.max_overhead is not None:
-            num_modes = 2 if trainer.enable_validation else 1
-            budget = PLANNED * self.schedule.max_overhead * self._seconds() / num_modes
-        return self._features.can_afford(mode, budget)
+        """Return whether the features' own budget allows another batch."""
+        if self.schedule.max_overhead is None:
+            return True
+        budget = PLANNED * self.schedule.max_overhead * self._seconds()
+        return self._features.can_afford(mode, budget, 2 if trainer.enable_validation else 1)
 
     def _look_if_affordable(self, trainer: Trainer, *args: Any, **kwargs: Any) -> None:
         super()._look_if_affordable(trainer, *args, **kwargs)
