@@ -18,6 +18,8 @@ ROUNDING = 1e-12
 """The variation of copies of one row."""
 MARGIN = 100
 """The factor by which a variation must differ from a limit, or from an earlier value, to be clearly different."""
+GROWTH = 10
+"""The factor by which a variation has grown since the first batch if a layer is leaving its initialization."""
 MIN_DURATION = 10
 """Steps for which a collapse must persist while training continues."""
 PATIENCE = 200
@@ -41,6 +43,8 @@ class Outcome(Enum):
     PARTLY_CONSTANT = "partly_constant"  # a layer has a constant input, but not all last ones
     NOISY = "noisy"  # the variation may be that of dropout
     AMBIGUOUS = "ambiguous"  # the variation may be that between positions
+    EARLY_STATISTICS = "early_statistics"  # which may be why a validation looks collapsed
+    UNSEEN_END = "unseen_end"  # a last layer showed no input
     EQUAL_INPUTS = "equal_inputs"
     NO_FEATURES = "no_features"  # no last layer had a learned input
 
@@ -158,6 +162,7 @@ class CollapseJudge:
         self._peaks: dict[Mode, dict[str, float]] = {mode: {} for mode in Mode}
         # Validation has no autograd graph, so training steps tell these.
         self._last_layers: list[str] = []
+        self._unseen_last_layer: str | None = None
         self._data_layers: set[str] = set()
 
     def note_baseline(self, mode: Mode, variations: dict[str, float]) -> None:
@@ -167,16 +172,21 @@ class CollapseJudge:
             self._firsts[mode].setdefault(name, variation)
             peaks[name] = max(peaks.get(name, 0.0), variation)
 
-    def add(self, mode: Mode, step: int, observation: Observation) -> Outcome:
-        """Judge a batch."""
+    def add(
+        self, mode: Mode, step: int, observation: Observation, *, settled_at: float = 0
+    ) -> Outcome:
+        """Judge a batch; before step ``settled_at``, it was normalized with statistics that may be far off."""
         readings = observation.readings
         if mode is Mode.TRAINING:
             self._last_layers = observation.last_layers
+            self._unseen_last_layer = observation.unseen_last_layer
             self._data_layers = {name for name, x in readings.items() if x.origin is Origin.DATA}
         if not self._has_equal_inputs(observation):
             self.note_baseline(mode, {name: x.variation for name, x in readings.items()})
 
         check, collapsed = self._check(mode, step, observation)
+        if check.outcome is Outcome.COLLAPSED and step < settled_at:
+            check.outcome = Outcome.EARLY_STATISTICS
         if self._is_informative(mode, check):
             self.verdict.checks[mode] = check
             if check.outcome is Outcome.COLLAPSED:
@@ -195,6 +205,7 @@ class CollapseJudge:
             "firsts": {mode.value: dict(x) for mode, x in self._firsts.items()},
             "peaks": {mode.value: dict(x) for mode, x in self._peaks.items()},
             "last_layers": list(self._last_layers),
+            "unseen_last_layer": self._unseen_last_layer,
             "data_layers": sorted(self._data_layers),
         }
 
@@ -207,6 +218,7 @@ class CollapseJudge:
         self._firsts = {Mode(mode): dict(x) for mode, x in state_dict["firsts"].items()}
         self._peaks = {Mode(mode): dict(x) for mode, x in state_dict["peaks"].items()}
         self._last_layers = list(state_dict["last_layers"])
+        self._unseen_last_layer = state_dict["unseen_last_layer"]
         self._data_layers = set(state_dict["data_layers"])
 
     def _check(self, mode: Mode, step: int, observation: Observation) -> tuple[Check, list[str]]:
@@ -231,7 +243,7 @@ class CollapseJudge:
             layer=layer,
             variation=max(x.variation for x in last.values()),
             num_layers=len(collapsed) or num_varying,
-            is_zero=readings[layer].is_zero,
+            is_zero=layer in readings and readings[layer].is_zero,
             knows_samples=all(x.knows_samples for x in last.values()),
         )
         return check, collapsed
@@ -276,9 +288,11 @@ class CollapseJudge:
         for name, reading in observation.readings.items():
             if name in self._data_layers:
                 continue
-            is_weak_end = name in last and reading.is_below(MARGIN * observation.limit)
+            is_weak_end = name in last and reading.variation < MARGIN * observation.limit
             if is_weak_end or self._has_fallen(mode, name, observation):
                 return Outcome.PARTLY_CONSTANT, name
+        if self._unseen_last_layer is not None:
+            return Outcome.UNSEEN_END, self._unseen_last_layer
         for name, reading in last.items():
             if not reading.knows_samples:
                 return Outcome.AMBIGUOUS, name
@@ -295,7 +309,7 @@ class CollapseJudge:
     def _is_stuck(self, mode: Mode, name: str, observation: Observation) -> bool:
         first = max(self._firsts[mode][name], ROUNDING)
         variation = observation.readings[name].variation
-        return variation < min(observation.limit / MARGIN, first * MARGIN)
+        return variation < min(observation.limit / MARGIN, first * GROWTH)
 
     def _is_informative(self, mode: Mode, check: Check) -> bool:
         """Return whether a batch replaces the latest one, which a dropped input or a short batch does not."""

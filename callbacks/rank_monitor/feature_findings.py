@@ -31,6 +31,8 @@ NO_VERDICT = {
 DOUBTS = {
     Outcome.COLLAPSED: "the input of {layer} hardly differs between samples, which may yet change",
     Outcome.PARTLY_CONSTANT: "the input of {layer} hardly differs between samples",
+    Outcome.EARLY_STATISTICS: "samples hardly differ in validation, perhaps because running statistics still lag",
+    Outcome.UNSEEN_END: "the input of {layer}, which comes later, was not seen",
     Outcome.NOISY: "dropout or other noise can hide one",
     Outcome.AMBIGUOUS: "the samples could not be told from tokens or pixels, whose variation can hide one",
 }

@@ -21,7 +21,11 @@ from lightning_sgd._tensors.samples import batch_size_of
 from lightning_sgd.callbacks.rank_monitor.collapse import CollapseJudge, Mode, Outcome, Verdict
 from lightning_sgd.callbacks.rank_monitor.dead_units import DeadUnitJudge
 from lightning_sgd.callbacks.rank_monitor.heat_map import Panel
-from lightning_sgd.callbacks.rank_monitor.layers import layers_of_matrices, trainable_layers
+from lightning_sgd.callbacks.rank_monitor.layers import (
+    layers_of_matrices,
+    steps_until_settled,
+    trainable_layers,
+)
 from lightning_sgd.callbacks.rank_monitor.observer import FeatureObserver, Readers
 from lightning_sgd.callbacks.rank_monitor.summaries import (
     MIN_ROWS,
@@ -106,9 +110,9 @@ class FeatureTracker:
         if trainer.is_global_zero:
             self.observer.begin(trainer, Mode.VALIDATION, make_readers)
 
-    def end_validation_batch(self, step: int) -> Outcome | None:
+    def end_validation_batch(self, trainer: Trainer) -> Outcome | None:
         """Judge a validation step; ``None`` if it was not observed."""
-        return self.observer.end(Mode.VALIDATION, partial(self._add_validation_batch, step))
+        return self.observer.end(Mode.VALIDATION, partial(self._add_validation_batch, trainer))
 
     # Results.
 
@@ -243,10 +247,13 @@ class FeatureTracker:
         self.num_batches += 1
         return [name for name in self._firsts if name not in inputs]
 
-    def _add_validation_batch(self, step: int, readers: Readers) -> Outcome:
+    def _add_validation_batch(self, trainer: Trainer, readers: Readers) -> Outcome:
         assert readers.variation is not None
         observation = readers.variation.finish()
-        outcome = self._collapse.add(Mode.VALIDATION, step, observation)
+        settled_at = steps_until_settled(trainer.lightning_module)
+        outcome = self._collapse.add(
+            Mode.VALIDATION, trainer.global_step, observation, settled_at=settled_at
+        )
         if outcome is not Outcome.EQUAL_INPUTS:
             for name, reading in observation.readings.items():
                 self._dead_units.add(name, is_zero=reading.is_zero)

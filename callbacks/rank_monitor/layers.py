@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.modules.conv import _ConvNd
 from torch.nn.parameter import is_lazy
 
@@ -14,6 +16,8 @@ from lightning_sgd.functional.layers import is_linear, is_transposed_linear, pla
 from lightning_sgd.functional.spectra.weight_matrices import LoRAUpdate, WeightMatrix
 
 DTYPES = torch.float16, torch.bfloat16, torch.float32, torch.float64
+FORGOTTEN = 1e-4
+"""The weight of the initial value in a running statistic from which on it no longer matters."""
 
 
 class Layer(NamedTuple):
@@ -59,6 +63,18 @@ def trainable_layers(root: nn.Module, named: Mapping[str, Layer]) -> dict[str, L
         if module not in covered and (layer := _layer_of(module)).width:
             layers[plain_name(f"{path}.weight")] = layer
     return {name: layer for name, layer in layers.items() if _is_trainable(layer.module)}
+
+
+def steps_until_settled(root: nn.Module) -> float:
+    """Return the steps after which the running statistics of all normalization layers have forgotten their start."""
+    momenta = [
+        layer.momentum
+        for layer in root.modules()
+        if isinstance(layer, _NormBase) and layer.track_running_stats
+    ]
+    # Without a momentum, they are plain means, and with one of zero they never change.
+    momentum = min(filter(None, momenta), default=1.0)
+    return math.log(FORGOTTEN) / math.log1p(-momentum) if momentum < 1 else 0.0
 
 
 def _is_trainable(module: nn.Module) -> bool:

@@ -81,6 +81,7 @@ class FeatureObserver:
 
     def _begin(self, trainer: Trainer, make_readers: Callable[[], Readers]) -> None:
         self._readers = make_readers()
+        variation = self._readers.variation
         readers = [reader for reader in self._readers if reader is not None]
         layers = {name: layer for reader in readers for name, layer in reader.layers.items()}
 
@@ -97,7 +98,14 @@ class FeatureObserver:
             self._attempt,
             reads_fused_blocks=self._mode is Mode.VALIDATION,
         )
-        self._patches.wrap(trainer.strategy, f"{self._mode.value}_step", hooks.run)
+
+        def run(step: Callable[..., object], *args: Any, **kwargs: Any) -> object:
+            output = hooks.run(step, *args, **kwargs)
+            if variation is not None:
+                self._attempt(variation.read_output, output)
+            return output
+
+        self._patches.wrap(trainer.strategy, f"{self._mode.value}_step", run)
 
     def _attempt(self, function: Callable[..., T], /, *args: Any) -> T | None:
         if self.failure is not None:

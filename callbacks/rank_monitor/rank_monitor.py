@@ -352,7 +352,7 @@ class RankMonitor(Monitor):
         self, trainer: Trainer, pl_module: LightningModule, *args: Any, **kwargs: Any
     ) -> None:
         """Judge the features, if they were observed."""
-        outcome = self._features.end_validation_batch(trainer.global_step)
+        outcome = self._features.end_validation_batch(trainer)
         self._tries_next_batch = outcome is Outcome.EQUAL_INPUTS
         if outcome is Outcome.COLLAPSED and self.history.times:
             self._warn_of_findings(trainer, pl_module)

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from lightning_sgd._capture.torch_internals import without_modes
 from lightning_sgd._tensors.batches import tensors_in
 from lightning_sgd._tensors.devices import to_host, with_generator
 from lightning_sgd.callbacks.rank_monitor.feature_hooks import Call
@@ -56,12 +57,14 @@ class Observation(NamedTuple):
     Attributes:
         readings: The finite inputs by layer, in the order of the first calls.
         last_layers: The layers that feed no other one; known only in gradient mode.
+        unseen_last_layer: A last layer that showed no input, as a compiled one does.
         limit: The variation below which these features have collapsed.
         has_equal_samples: Whether the batch holds copies of one sample.
     """
 
     readings: dict[str, Reading]
     last_layers: list[str]
+    unseen_last_layer: str | None
     limit: float
     has_equal_samples: bool
 
@@ -107,6 +110,7 @@ class VariationReader:
         self._calls: dict[str, _Calls] = {}
         self._graph = LastLayers()
         self._random_states: dict[torch.device, Tensor] = {}
+        self._unseen_last_layer: str | None = None
         self._has_bfloat16 = False
 
     def read(self, call: Call) -> None:
@@ -125,6 +129,13 @@ class VariationReader:
             numbers = variation_between_samples(x, dim), *range_between_samples(x, dim)
             calls.numbers.append(torch.stack(numbers))
 
+    def read_output(self, output: object) -> None:
+        """Look for last layers that were not seen, if the step has returned a loss with its graph."""
+        loss = output.get("loss") if isinstance(output, Mapping) else output
+        if isinstance(loss, Tensor):
+            with without_modes():
+                self._unseen_last_layer = self._graph.find_unseen(loss, self.layers)
+
     def finish(self) -> Observation:
         """Return what the batch has shown."""
         measured = {name: calls for name, calls in self._calls.items() if calls.numbers}
@@ -138,7 +149,7 @@ class VariationReader:
         last_layers = self._graph.names or list(self._calls)[-1:]
         is_varying = any(x.knows_samples and not x.is_below(limit) for x in readings.values())
         has_equal_samples = not is_varying and _has_equal_samples(self._batch, self._batch_size)
-        return Observation(readings, last_layers, limit, has_equal_samples)
+        return Observation(readings, last_layers, self._unseen_last_layer, limit, has_equal_samples)
 
     def _has_drawn(self, device: torch.device) -> bool:
         """Return whether the default generator of a device has advanced since the first layer on it."""
@@ -162,6 +173,7 @@ class LastLayers:
         self.names: list[str] = []
         self._called: set[str] = set()
         self._owners: dict[int, list[str]] = defaultdict(list)  # by the `id` of a parameter
+        self._seen: set[int] = set()  # likewise
         self._mark = object()
 
     def add(self, call: Call) -> None:
@@ -178,6 +190,15 @@ class LastLayers:
             self.names.append(call.name)
             for param in call.layer.module.parameters():
                 self._owners[id(param)].append(call.name)
+                self._seen.add(id(param))
+
+    def find_unseen(self, loss: Tensor, layers: Mapping[str, Layer]) -> str | None:
+        """Return a layer that was never added, and that feeds the loss but no added layer."""
+        unseen = set(map(id, self._new_leaves(loss))) - self._seen
+        for name, layer in layers.items():
+            if not unseen.isdisjoint(map(id, layer.module.parameters())):
+                return name
+        return None
 
     def _new_leaves(self, x: Tensor) -> list[Tensor]:
         """Return the leaves that a tensor reaches through nodes which no earlier call has visited."""

@@ -369,6 +369,17 @@ def test_an_embedding_that_collapses_is_not_taken_for_equal_inputs(tmp_path):
     assert (finding.code, finding.values["layer"]) == ("feature_collapse", "net.1.weight")
 
 
+@pytest.mark.parametrize(("index", "code"), [(2, "no_collapse"), (4, "collapse_inconclusive")])
+def test_a_last_layer_that_is_not_seen_rules_out_nothing(tmp_path, index, code):
+    def run(net, x):
+        hidden = functional.linear(net[:index](x), net[index].weight, net[index].bias)
+        return net[index + 1 :](hidden)
+
+    finding, _, _ = judge(tmp_path, Validated(mlp, run), loader(), val=loader())
+    assert finding.code == code
+    assert ("net.4.weight" in finding.summary) == (index == 4)
+
+
 def test_the_samples_of_a_convolution_come_first_whatever_its_size(tmp_path):
     def build():
         return nn.Sequential(nn.Conv2d(8, 8, 1), nn.Tanh(), nn.Conv2d(8, 8, 1))
@@ -435,6 +446,31 @@ def test_a_network_that_hardly_varies_before_training_gets_no_warning(tmp_path):
     finding, counts, _ = judge(tmp_path, model, data, val=data, max_epochs=40)
     assert 1e-7 < finding.values["variation"] < 1e-6
     assert (finding.code, max(counts)) == ("collapse_inconclusive", 0)
+
+
+@pytest.mark.parametrize(
+    ("momentum", "code"), [(0.01, "collapse_inconclusive"), (0.9, "no_collapse")]
+)
+def test_running_statistics_that_lag_are_no_collapse(tmp_path, momentum, code):
+    def build():
+        norm = nn.BatchNorm1d(8, eps=1e-15, momentum=momentum)
+        nn.init.ones_(norm.bias)
+        return nn.Sequential(nn.Linear(8, 8), norm, nn.Dropout(), nn.Linear(8, 8))
+
+    model = Validated(build, lr=0.0)
+    finding, counts, _ = judge(tmp_path, model, loader(), Scales("0", {0: 1e-4}), val=loader())
+    assert (finding.code, max(counts)) == (code, 0)
+    assert ("running statistics" in finding.summary) == (momentum == 0.01)
+
+
+def test_a_collapse_after_batch_normalization_is_found_once_its_statistics_have_settled(tmp_path):
+    def build():
+        return nn.Sequential(nn.BatchNorm1d(8), nn.Linear(8, 8), nn.Dropout(), nn.Linear(8, 8))
+
+    model, scales = Validated(build, lr=0.0), Scales("1", {0: 1e-5})
+    finding, _, _ = judge(tmp_path, model, loader(), scales, val=loader(), max_epochs=16)
+    # 0.9 ** 88 is the first power below 1e-4.
+    assert (finding.code, finding.values["step"]) == ("feature_collapse", 90)
 
 
 def test_the_fused_blocks_of_a_validation_are_named(tmp_path):
