@@ -84,7 +84,11 @@ def _is_trainable(module: nn.Module) -> bool:
 def _layer_of_matrix(matrix: WeightMatrix) -> Layer:
     module = matrix.module
     if isinstance(matrix, LoRAUpdate) and matrix.factors.layer:
-        module = module.get_submodule(matrix.factors.layer)
+        # A parametrization is called with the weight, and its layer with the features.
+        path, is_parametrization, _ = f".{matrix.factors.layer}".partition(".parametrizations.")
+        module = module.get_submodule(path.removeprefix("."))
+        if is_parametrization:
+            return _layer_of(module)
         for part in (module, *module.children()):
             if isinstance(part, _ConvNd):
                 return _layer_of(part)._replace(module=module)

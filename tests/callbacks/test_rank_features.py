@@ -25,6 +25,7 @@ from support.rank_features import (
 )
 from support.training import trainer
 from torch import nn
+from torch.nn.utils import parametrize
 from torch.utils import checkpoint
 from torch.utils.data import DataLoader, IterableDataset
 
@@ -196,6 +197,28 @@ def test_lora_and_padding(tmp_path):
     assert not mask.all()
     expected = by_numpy(inputs[-1][mask].double().numpy())
     assert measured(values[2], matrix.name) == pytest.approx(expected, rel=1e-4)
+
+
+class LowRank(nn.Module):
+    def __init__(self, rows, columns):
+        super().__init__()
+        self.lora_A = nn.Parameter(torch.randn(2, columns))
+        self.lora_B = nn.Parameter(torch.zeros(rows, 2))
+
+    def forward(self, weight):
+        return weight + self.lora_B @ self.lora_A
+
+
+def test_an_adapter_that_parametrizes_a_weight_has_the_features_of_its_layer(tmp_path):
+    def build():
+        net = mlp().requires_grad_(False)
+        parametrize.register_parametrization(net[0], "weight", LowRank(16, 8))
+        return net
+
+    data = loader()
+    values = fit(tmp_path, Model(build), data, monitor := watch(), max_steps=1)
+    expected = by_numpy(next(iter(data))[0].double().numpy())
+    assert measured(values[1], monitor.matrices[0].name) == pytest.approx(expected, rel=1e-4)
 
 
 @pytest.mark.parametrize("batch_first", [True, False])
