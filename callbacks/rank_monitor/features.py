@@ -190,6 +190,7 @@ class FeatureTracker:
             "tables": list(self.tables),
             "summaries": {name: asdict(summary) for name, summary in self._summaries.items()},
             "batches": [self.num_batches, self.window],
+            "num_collapsed": self.num_collapsed,
             "collapse": self._collapse.state_dict(),
             "num_zero_batches": dict(self._dead_units.num_zero_batches),
             "seconds": {mode.value: seconds for mode, seconds in self.observer.seconds.items()},
@@ -203,7 +204,7 @@ class FeatureTracker:
         for name, summary in state_dict.get("summaries", {}).items():
             self._summaries[name] = Summary(**summary)
         self.num_batches, self.window = state_dict.get("batches", (0, 2))
-        self.num_collapsed = 0
+        self.num_collapsed: int = state_dict.get("num_collapsed", 0)
         self._dead_units = DeadUnitJudge(state_dict.get("num_zero_batches"))
         for mode in Mode:
             self.observer.seconds[mode] = state_dict.get("seconds", {}).get(mode.value, 0.0)

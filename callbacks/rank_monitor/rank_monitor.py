@@ -491,8 +491,10 @@ class RankMonitor(Monitor):
 
     def _record_features(self, trainer: Trainer) -> dict[str, float]:
         """Measure what was observed, and return the values to log."""
-        if not (self.measure_features and self._features.measure(trainer, self._is_final)):
+        if not self.measure_features:
             return {}
+        if not self._features.measure(trainer, self._is_final):
+            return self._changed_count()
         latest = self._features.latest()
         values = {"rank/num_collapsed": float(self._features.num_collapsed)}
         for key in EXTREMES:
@@ -500,6 +502,12 @@ class RankMonitor(Monitor):
             values |= {f"rank/{key}": fmean(known.values())} if known else {}
             values |= {f"rank/{key}/{name}": x for name, x in known.items() if self.log_layers}
         return values
+
+    def _changed_count(self) -> dict[str, float]:
+        """Return the number of collapsed layers to log, if a validation alone has changed it."""
+        count = float(self._features.num_collapsed)
+        has_changed = count != self._last_values.get("rank/num_collapsed", count)
+        return {"rank/num_collapsed": count} if has_changed else {}
 
     def _observes_batch(self, trainer: Trainer, batch_idx: int) -> bool:
         """Return whether a measurement that gets features may come within the window of batches that begins now."""
@@ -553,9 +561,8 @@ class RankMonitor(Monitor):
         if kwargs.get("last") and self.measure_features and not self._unsupported:
             self._features.share_verdict(trainer)
             # A validation may have followed the final measurement.
-            count = self._features.num_collapsed
-            if self._last_values.get("rank/num_collapsed", count) != count:
-                self._log(trainer, {"rank/num_collapsed": count}, num_uncounted=0)
+            if values := self._changed_count():
+                self._log(trainer, values, num_uncounted=0)
 
     def _describe_overhead(self) -> str:
         seconds = sum(self._features.observer.seconds.values())

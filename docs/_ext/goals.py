@@ -27,8 +27,6 @@ LABELS, NETWORK, FAULTY_RANK, COLLAPSE, BACKDOORS = HEADLINES = (
 """The goals that the README repeats."""
 FULL_FLOPS = 2.3
 """Of a step of distilgpt2 with its frozen blocks and whole vocabulary, relative to the lab's."""
-BROKEN = "Post-norm transformer, no", "SimSiam without", "ReLU network, 150", "Collapsed"
-"""Beginnings of the runs in which ``benchmarks.feature_collapse`` provokes a collapse."""
 
 
 def column(file: Path, name: str, *first_cells: str) -> list[str]:
@@ -166,16 +164,15 @@ def _faulty_rank(folder: Path) -> list[str]:
 
 
 def _collapse(folder: Path) -> list[str]:
-    warns: dict[bool, list[bool]] = {True: [], False: []}
-    for file in (folder / "features_pairs.md", folder / "features_others.md"):
-        for run, finding in zip(column(file, "Run"), column(file, "Finding"), strict=True):
-            warns[run.startswith(BROKEN)].append(finding != "–")
-    broken, healthy = (f"{sum(each)} of {len(each)}" for each in warns.values())
+    def warnings(truth: str, validation: str = "With validation") -> str:
+        findings = column(folder / "features_small.md", validation, "", truth)
+        return f"{sum(each.startswith('**') for each in findings)} of {len(findings)}"
+
     return [
         COLLAPSE,
         "[`RankMonitor`](methods/rank_collapse.md#collapsed-features-and-dead-units)",
-        f"Warns in {broken} runs with collapsed features, and {healthy} healthy ones",
-        "Misses a partial collapse, and one that dropout hides",
+        f"Warns in {warnings('collapsed')} small runs that collapsed totally, and {warnings('healthy')} healthy ones",
+        f"Misses a partial collapse; without validation, it warns in {warnings('collapsed', 'Without')}",
     ]
 
 
