@@ -91,7 +91,8 @@ def siamese(lr: float) -> Task:
     """Two noisy views are drawn together, and nothing keeps different images apart."""
 
     def loss(net: nn.Module, x: Tensor) -> Tensor:
-        return functional.mse_loss(*map(functional.normalize, _views(net, x)))
+        first, second = map(functional.normalize, _views(net, x))
+        return functional.mse_loss(first, second)
 
     net = mlp(64, 128, 128, 64, activation=nn.Tanh)
     return Task(net, loss, [PIXELS], epochs=40, lr=lr, batch_size=128)

@@ -204,7 +204,7 @@ class FeatureTracker:
         for name, summary in state_dict.get("summaries", {}).items():
             self._summaries[name] = Summary(**summary)
         self.num_batches, self.window = state_dict.get("batches", (0, 2))
-        self.num_collapsed: int = state_dict.get("num_collapsed", 0)
+        self.num_collapsed = state_dict.get("num_collapsed", 0)
         self._dead_units = DeadUnitJudge(state_dict.get("num_zero_batches"))
         for mode in Mode:
             self.observer.seconds[mode] = state_dict.get("seconds", {}).get(mode.value, 0.0)

@@ -39,7 +39,7 @@ class FeatureObserver:
         self.seconds = dict.fromkeys(Mode, 0.0)
         self._mode = Mode.TRAINING
         self._readers: Readers | None = None
-        self._devices: set[torch.device] = set()  # of the inputs of layers
+        self._input_devices: set[torch.device] = set()
         self._patches = Patches()
 
     def __getstate__(self) -> dict[str, Any]:
@@ -61,10 +61,10 @@ class FeatureObserver:
         if readers is None or mode is not self._mode:
             return None
         # The copies to the host are asynchronous. Waiting for the step does not count as our time.
-        for device in self._devices:
+        for device in self._input_devices:
             if device.type == "cuda":
                 torch.cuda.synchronize(device)
-        self._devices.clear()
+        self._input_devices.clear()
         result = self._attempt(evaluate, readers)
         # Not within the step, since a filter may raise the warning.
         if self.failure is not None:
@@ -86,7 +86,7 @@ class FeatureObserver:
         layers = {name: layer for reader in readers for name, layer in reader.layers.items()}
 
         def read(call: Call) -> None:
-            self._devices.add(call.input.device)
+            self._input_devices.add(call.input.device)
             for reader in readers:
                 if call.name in reader.layers:
                     reader.read(call)

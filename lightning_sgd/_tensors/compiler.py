@@ -59,16 +59,22 @@ def may_recompile_with_hook(module: nn.Module) -> bool:
     if not torch._dynamo.convert_frame.FRAME_COUNTER:
         return False
     # By default, the absence of all pre-hooks is not guarded.
-    if module._forward_pre_hooks or not torch._dynamo.config.skip_nnmodule_hook_guards:
+    has_pre_hooks = _has_hooks(module, "_forward_pre_hooks")
+    if has_pre_hooks or not torch._dynamo.config.skip_nnmodule_hook_guards:
         return True
     return GUARDS_TRACED_CALLS and _is_call_traced(module)
+
+
+def _has_hooks(owner: object, name: str) -> bool:
+    # `values` leaves out the hidden hook of another monitor, which the compiler has not seen either.
+    return bool(getattr(owner, name).values())
 
 
 def _is_call_traced(module: nn.Module) -> bool:
     """Return whether the compiler would trace ``Module.__call__``, instead of going straight to ``forward``."""
     return (
-        any(getattr(module, f"_{kind}") for kind in HOOK_KINDS)
-        or any(getattr(nn.modules.module, f"_global_{kind}") for kind in HOOK_KINDS)
+        any(_has_hooks(module, f"_{kind}") for kind in HOOK_KINDS)
+        or any(_has_hooks(nn.modules.module, f"_global_{kind}") for kind in HOOK_KINDS)
         or type(module).__call__ is not nn.Module.__call__
         or module._compiled_call_impl is not None
         or "forward" in vars(module)

@@ -157,6 +157,10 @@ def test_nothing_is_compiled_again(tmp_path, caplog, way):
         assert all("feature_rank/net.2.weight" in logged.values[step] for step in (1, 7, 28))
         # In place, torch 2.13 leaves its own modules uncompiled.
         assert unseen(caplog) == (["net.1.0.weight and 2 more"] if expected else [])
+        # The hook of one monitor does not keep another from attaching its own.
+        second = watch(every_n_steps=7)
+        assert train(watch(), second)[1] == expected
+        assert second.state_dict()["features"]["times"] == [1, 7, 14, 21, 28]
 
 
 class OwnCall(nn.Linear):
