@@ -380,6 +380,23 @@ def test_a_last_layer_that_is_not_seen_rules_out_nothing(tmp_path, index, code):
     assert ("net.4.weight" in finding.summary) == (index == 4)
 
 
+def test_samples_that_differ_only_between_the_points_of_the_grid_have_not_collapsed(tmp_path):
+    def build():
+        return nn.Sequential(nn.Embedding(9, 8), nn.Linear(8, 8), nn.Linear(8, 8))
+
+    def run(net, x):
+        tokens = 1 + x.argmax(1, keepdim=True)
+        return net(functional.pad(tokens, (0, 600)) if model.global_step > 3 else tokens)
+
+    model = Model(build, run, lr=0.0)
+    finding, counts, _ = judge(tmp_path, model, loader())
+    assert (finding.code, finding.values["variation"], max(counts)) == (
+        "collapse_inconclusive",
+        0,
+        0,
+    )
+
+
 def test_the_samples_of_a_convolution_come_first_whatever_its_size(tmp_path):
     def build():
         return nn.Sequential(nn.Conv2d(8, 8, 1), nn.Tanh(), nn.Conv2d(8, 8, 1))
