@@ -105,7 +105,10 @@ class FeatureObserver:
                 self._attempt(variation.read_output, output)
             return output
 
-        self._patches.wrap(trainer.strategy, f"{self._mode.value}_step", run)
+        if self._mode is Mode.TRAINING:
+            self._patches.wrap(trainer.strategy, "training_step", run)
+        else:
+            self._patches.wrap(trainer.strategy, "validation_step", run)
 
     def _attempt(self, function: Callable[..., T], /, *args: Any) -> T | None:
         if self.failure is not None:
