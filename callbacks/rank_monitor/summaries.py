@@ -114,12 +114,12 @@ class RowSampler:
         inputs = self.inputs[call.name]
         inputs.origin = max(inputs.origin, Origin.of(call.input))
         inputs.num_rows += x.shape[:-1].numel()
-        inputs.extremes.append(_download(torch.stack([x.amin(row_dims), x.amax(row_dims)])))
+        inputs.extremes.append(download(torch.stack([x.amin(row_dims), x.amax(row_dims)])))
 
         limit = self._limits[call.name]
         has_room = sum(map(len, inputs.rows)) < limit
         if limit and (has_room or is_sampled_call(len(inputs.extremes))):
-            inputs.rows.append(_download(self._sample(x, limit)))
+            inputs.rows.append(download(self._sample(x, limit)))
 
     def _sample(self, x: Tensor, limit: int) -> Tensor:
         """Return at most ``limit`` rows, without the padding if a mask fits them."""
@@ -212,5 +212,6 @@ def is_sampled_call(number: int) -> bool:
     return number.bit_count() == 1
 
 
-def _download(x: Tensor) -> Tensor:
+def download(x: Tensor) -> Tensor:
+    """Copy a tensor to the host. Wait for a CUDA device before reading the copy."""
     return x.to("cpu", non_blocking=x.device.type == "cuda")

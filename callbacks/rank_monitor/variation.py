@@ -13,10 +13,15 @@ from torch import Tensor
 
 from lightning_sgd._capture.torch_internals import without_modes
 from lightning_sgd._tensors.batches import tensors_in
-from lightning_sgd._tensors.devices import to_host, with_generator
+from lightning_sgd._tensors.devices import with_generator
 from lightning_sgd.callbacks.rank_monitor.feature_hooks import Call
 from lightning_sgd.callbacks.rank_monitor.layers import Layer
-from lightning_sgd.callbacks.rank_monitor.summaries import Origin, collapse_limit, is_sampled_call
+from lightning_sgd.callbacks.rank_monitor.summaries import (
+    Origin,
+    collapse_limit,
+    download,
+    is_sampled_call,
+)
 from lightning_sgd.functional.spectra.features import (
     range_between_samples,
     variation_between_samples,
@@ -74,14 +79,14 @@ class _Calls:
     is_noisy: bool
     origin: Origin = Origin.DATA
     count: int = 0
-    numbers: list[Tensor] = field(default_factory=list)  # variation, range and peak, on the device
+    numbers: list[Tensor] = field(default_factory=list)  # variation, range and peak of each call
     knows_samples: list[bool] = field(default_factory=list)
 
-    def combine(self, numbers: Tensor, limit: float) -> Reading | None:
-        """Return the reading of ``numbers`` on the host, one row per call; ``None`` unless they are finite."""
+    def combine(self, limit: float) -> Reading | None:
+        """Return one reading for all calls; ``None`` if none had two rows, or one was not finite."""
         readings = []
-        for row, knows_samples in zip(numbers.tolist(), self.knows_samples, strict=True):
-            variation, relative_range, peak = row
+        for numbers, knows_samples in zip(self.numbers, self.knows_samples, strict=True):
+            variation, relative_range, peak = numbers.tolist()
             if not (isfinite(variation) and isfinite(peak)):
                 return None
             readings.append(
@@ -97,7 +102,7 @@ class _Calls:
         varying = [each for each in readings if not each.is_below(limit)]
         if varying:
             return max(varying, key=lambda each: (each.knows_samples, each.variation))
-        return max(readings, key=lambda each: (each.variation, not each.is_zero))
+        return max(readings, key=lambda each: (each.variation, not each.is_zero), default=None)
 
 
 class VariationReader:
@@ -127,7 +132,7 @@ class VariationReader:
             dim = call.layer.sample_dim(x, self._batch_size)
             calls.knows_samples.append(dim is not None)
             numbers = variation_between_samples(x, dim), *range_between_samples(x, dim)
-            calls.numbers.append(torch.stack(numbers))
+            calls.numbers.append(download(torch.stack(numbers)))
 
     def read_output(self, output: object) -> None:
         """Look for last layers that were not seen, if the step has returned a loss with its graph."""
@@ -137,13 +142,11 @@ class VariationReader:
                 self._unseen_last_layer = self._graph.find_unseen(loss, self.layers)
 
     def finish(self) -> Observation:
-        """Return what the batch has shown."""
-        measured = {name: calls for name, calls in self._calls.items() if calls.numbers}
-        on_host = to_host([torch.stack(calls.numbers) for calls in measured.values()])
+        """Return what the batch has shown; wait for the device first."""
         limit = collapse_limit(self._has_bfloat16)
         readings = {}
-        for (name, calls), numbers in zip(measured.items(), on_host, strict=True):
-            if reading := calls.combine(numbers, limit):
+        for name, calls in self._calls.items():
+            if reading := calls.combine(limit):
                 readings[name] = reading
         # In a reentrant checkpoint or a recurrent loop, the graph may show no last layer.
         last_layers = self._graph.names or list(self._calls)[-1:]
