@@ -231,7 +231,8 @@ class FeatureTracker:
 
     def _variation_reader(self, trainer: Trainer, batch: Any, loader: object) -> VariationReader:
         layers = trainable_layers(trainer.lightning_module, self._layers)
-        return VariationReader(layers, batch, batch_size_of(batch, loader))
+        batch_size = batch_size_of(batch, loader)
+        return VariationReader(layers, batch, batch_size, trainer.strategy.root_device)
 
     def _add_training_batch(self, step: int, readers: Readers) -> list[str]:
         assert readers.rows is not None

@@ -40,7 +40,7 @@ class Reading(NamedTuple):
         relative_range: The largest difference between samples in the extremes of a unit, over the largest feature.
         knows_samples: Whether the dimension of the samples is known.
         is_zero: Whether all features are zero.
-        is_noisy: Whether random numbers were drawn between the first layer and this one.
+        is_noisy: Whether random numbers were drawn in the model before this layer.
         origin: Whether the input depends on trainable weights.
     """
 
@@ -108,13 +108,15 @@ class _Calls:
 class VariationReader:
     """Reduce the inputs of ``layers`` in one batch to three numbers each, on their device."""
 
-    def __init__(self, layers: Mapping[str, Layer], batch: Any, batch_size: int | None) -> None:
+    def __init__(
+        self, layers: Mapping[str, Layer], batch: Any, batch_size: int | None, device: torch.device
+    ) -> None:
         self.layers = layers
         self._batch = batch
         self._batch_size = batch_size
         self._calls: dict[str, _Calls] = {}
         self._graph = LastLayers()
-        self._random_states: dict[torch.device, Tensor] = {}
+        self._random_states = {device: _random_state(device)}
         self._unseen_last_layer: str | None = None
         self._has_bfloat16 = False
 
@@ -123,6 +125,8 @@ class VariationReader:
         self._graph.add(call)
         x = call.features
         self._has_bfloat16 |= x.dtype == torch.bfloat16
+        if not self._calls and Origin.of(call.input) is Origin.DATA:
+            self._random_states.clear()  # noise so far, as in diffusion, is part of the input
         if call.name not in self._calls:
             self._calls[call.name] = _Calls(is_noisy=self._has_drawn(x.device))
         calls = self._calls[call.name]
@@ -155,11 +159,8 @@ class VariationReader:
         return Observation(readings, last_layers, self._unseen_last_layer, limit, has_equal_samples)
 
     def _has_drawn(self, device: torch.device) -> bool:
-        """Return whether the default generator of a device has advanced since the first layer on it."""
-        if with_generator([device]):
-            state = torch.get_device_module(device).get_rng_state(device)
-        else:
-            state = torch.get_rng_state()
+        """Return whether the default generator of a device has advanced within the model."""
+        state = _random_state(device)
         return not torch.equal(state, self._random_states.setdefault(device, state))
 
 
@@ -218,6 +219,13 @@ class LastLayers:
                 node.metadata[self._mark] = True
                 nodes += [parent for parent, _ in node.next_functions]
         return leaves
+
+
+def _random_state(device: torch.device) -> Tensor:
+    if with_generator([device]):
+        state: Tensor = torch.get_device_module(device).get_rng_state(device)
+        return state
+    return torch.get_rng_state()
 
 
 def _has_equal_samples(batch: Any, batch_size: int | None) -> bool:

@@ -397,6 +397,22 @@ def test_samples_that_differ_only_between_the_points_of_the_grid_have_not_collap
     )
 
 
+@pytest.mark.parametrize(
+    ("run", "code"),
+    [
+        (lambda net, x: net(x + torch.randn_like(x)), "no_collapse"),
+        (
+            lambda net, x: net[1:](functional.dropout(functional.linear(x, net[0].weight))),
+            "collapse_inconclusive",
+        ),
+    ],
+    ids=["on the data", "after a layer that is not seen"],
+)
+def test_noise_before_the_first_layer_hides_nothing_only_if_that_gets_data(tmp_path, run, code):
+    finding, _, _ = judge(tmp_path, Model(mlp, run), loader())
+    assert finding.code == code
+
+
 def test_the_samples_of_a_convolution_come_first_whatever_its_size(tmp_path):
     def build():
         return nn.Sequential(nn.Conv2d(8, 8, 1), nn.Tanh(), nn.Conv2d(8, 8, 1))
