@@ -1,6 +1,6 @@
 """Small, healthy runs of common architectures, for the benchmarks of what the monitors say.
 
-They train on scikit-learn's digits or on generated data, and six need the ``huggingface`` extra.
+They train on scikit-learn's digits or on generated data, and need the ``huggingface`` extra.
 """
 
 from __future__ import annotations
@@ -112,8 +112,9 @@ class _DiTBlock(nn.Module):
         hidden = functional.layer_norm(x, (32,)) * (1 + scale) + shift
         x = x + gate * self.attention(hidden, hidden, hidden, need_weights=False)[0]
         scale, shift, gate = second.chunk(3, -1)
-        x = x + gate * self.mlp(functional.layer_norm(x, (32,)) * (1 + scale) + shift)
-        return x  # noqa: RET504  # like the first half
+        hidden = functional.layer_norm(x, (32,)) * (1 + scale) + shift
+        update: Tensor = gate * self.mlp(hidden)
+        return x + update
 
 
 class _DiT(nn.Module):
