@@ -15,9 +15,8 @@ from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
 from lightning_sgd._run.finding import Finding, sentences, with_advice
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
-from lightning_sgd._tensors.distributed import reduce_max
-from lightning_sgd._tensors.samples import has_plain_batches, loader_batch_size
-from lightning_sgd.callbacks._monitoring.extra_batches import can_draw, draws_from_all_rows
+from lightning_sgd.callbacks._monitoring.collected import Collected
+from lightning_sgd.callbacks._monitoring.extra_batches import can_draw
 from lightning_sgd.callbacks._monitoring.figures import label_plainly
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
@@ -25,19 +24,14 @@ from lightning_sgd.callbacks._monitoring.messages import not_measured
 from lightning_sgd.callbacks._monitoring.recorders._example_source import ASSUMPTION, Examples
 from lightning_sgd.callbacks._monitoring.recorders.noise_recorder import NoiseRecorder
 from lightning_sgd.callbacks._monitoring.step_monitor import FREE_SECONDS, Source, StepMonitor
-from lightning_sgd.data.effective_batch import samples_per_step
-from lightning_sgd.functional.noise.gradient_sample import GradientSample
 from lightning_sgd.functional.noise.noise_scale import (
     GradientNoise,
     NoiseScale,
-    gradient_noise,
     noise_scale,
     pooled_scale,
     steps_ratio,
     weighted_noise,
-    with_replacement,
 )
-from lightning_sgd.sampling.priority_loader import PriorityDataLoader
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -144,6 +138,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
     headline = "noise_scale"
     min_final_gradients, collector_interval = 8, 100
     _pools_passes = True
+    _recorder: NoiseRecorder | Collected
     _rule: _Rule = None
 
     def __init__(
@@ -189,12 +184,10 @@ class CriticalBatchSizeMonitor(StepMonitor):
 
     def more_gradients(self) -> str:
         """Return what to change for a narrower interval."""
-        if not self._follows_steps:
-            return super().more_gradients()
-        if self._uses_collector:
-            return f"use a larger batch or {super().more_gradients()}"
-        extra = " or `source='extra', num_batches=64, max_overhead=1`"
-        return "use a larger batch" + extra * (self._can_take_passes and not self._is_per_example)
+        remedy = super().more_gradients()
+        if not self._recorder.is_auto:
+            return remedy
+        return f"use a larger batch or {remedy}" if remedy else "use a larger batch"
 
     def reset(self) -> None:
         """Clear the results."""
@@ -213,19 +206,21 @@ class CriticalBatchSizeMonitor(StepMonitor):
         """Collect gradients, and measure their noise and signal."""
         kinds = {type(optimizer) for optimizer in trainer.optimizers}
         self._rule = "SGD" if kinds == {SGD} else "Adam" if kinds <= {Adam, AdamW} else None
-        if isinstance(self.recorder, NoiseRecorder):
-            return self._look_at_steps(trainer, self.recorder)
-        sample = self.collector.sample(trainer, pl_module, budget=self)
-        if sample is None or len(sample.rows) < 2:
+        estimate = self._recorder.estimate_noise(trainer, self._is_final)
+        if estimate is None:
             return {}
-        self.batch_of_step = self._batch_of_step(trainer, sample)
-        parts = {"": slice(None), **(sample.layers if self.log_layers else {})}
-        noises = {
-            name: gradient_noise(sample.rows[:, part], sample.batch_size)
-            for name, part in parts.items()
-        }
-        self._advance_window(sample.step, list(sample.layers))
-        return self._record(sample.step, noises)
+        step = estimate.step
+        self.batch_of_step = estimate.batch_size
+        self._advance_window(step, estimate.basis)
+        values = self._record(step, estimate.noises)
+        # Not in the first steps of training, where the noise scale is small but soon grows.
+        is_late = step >= NUM_REVIEWED and len(self._looks[""]) >= 3 and not self._is_final
+        is_small = is_late and self._scale_of("").high < estimate.batch_size
+        if self._recorder.review(trainer, weighted_noise(self._looks[""]), is_small):
+            return values
+        self._looks.clear()
+        self.history.discard(step)
+        return {}
 
     def _describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return how many gradients are collected."""
@@ -296,37 +291,12 @@ class CriticalBatchSizeMonitor(StepMonitor):
         self._trainable = list(state_dict.get("trainable", ()))
         self.batch_of_step = state_dict["batch_of_step"]
 
-    def _look_at_steps(self, trainer: Trainer, recorder: NoiseRecorder) -> dict[str, float]:
-        """Take what was recorded since the last measurement, and give up the source if the estimates call for it."""
-        noises, step = recorder.take(trainer), trainer.global_step
-        (size,), recorder.batch_size = reduce_max(trainer, [recorder.batch_size]), 0
-        if not noises:
-            return {}
-        self.batch_of_step = samples_per_step(trainer, int(size))
-        loader: Any = trainer.train_dataloader
-        if (
-            can_draw(loader)
-            and draws_from_all_rows(trainer, loader)
-            and not getattr(loader.sampler, "replacement", False)
-        ):
-            noises = {name: with_replacement(x, len(loader.dataset)) for name, x in noises.items()}
-        self._advance_window(step, [str(recorder.source), *recorder.names])
-        values = self._record(step, noises)
-        # Not in the first steps of training, where the noise scale is small but soon grows.
-        is_late = step >= NUM_REVIEWED and len(self._looks[""]) >= 3 and not self._is_final
-        is_small = is_late and self._scale_of("").high < self.batch_of_step
-        if recorder.review(trainer, weighted_noise(self._looks[""]), is_small):
-            return values
-        self._looks.clear()
-        self.history.discard(step)
-        return {}
-
     def _agreed_progress(self, trainer: Trainer) -> tuple[float, float]:
         """Add the training time that would pay for a few seconds, so that a fast model gets all its points."""
         seconds, progress = super()._agreed_progress(trainer)
-        if self._follows_steps and (budget := self.schedule.max_overhead):
+        if self._recorder.is_auto and (budget := self.schedule.max_overhead):
             # Passes are spread over the run, because only its second half is pooled.
-            free = FREE_PASSES * (progress or 1.0) if self._uses_collector else FREE_SECONDS
+            free = FREE_PASSES * (progress or 1.0) if self._recorder.takes_passes else FREE_SECONDS
             seconds += free / budget
         return seconds, progress
 
@@ -347,7 +317,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
         if self._trainable not in ([], trainable):
             self._looks.clear()
         self._trainable = trainable
-        window = self.window * (WINDOW_FACTOR if self._follows_steps else 1)
+        window = self.window * (WINDOW_FACTOR if self._recorder.is_auto else 1)
         oldest = step // 2 if self._has_default_interval else 0
         num_kept = min(sum(time >= oldest for time in self.times), window - 1)
         for estimates in self._looks.values():
@@ -374,19 +344,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
     def _scale_of(self, name: str) -> NoiseScale:
         """Return the noise scale of the last measurements, of one parameter or of all."""
         looks = self._looks[name]
-        return pooled_scale(looks) if self._follows_steps else noise_scale(weighted_noise(looks))
-
-    def _batch_of_step(self, trainer: Trainer, sample: GradientSample) -> int:
-        """Return the samples of an optimizer step, from the size of the batches that were measured."""
-        size, loader = sample.batch_size, trainer.train_dataloader
-        declared = loader_batch_size(loader) or 1
-        is_collated = has_plain_batches(loader) or isinstance(loader, PriorityDataLoader)
-        # Extra batches may have a size of their own, and the batches of a step may be incomplete.
-        if is_collated and (self.collector.batch_size or (declared > 1 and not self.takes_passes)):
-            return samples_per_step(trainer, declared)
-        if self.collector.source == "ranks":  # a gradient is the mean over a rank's micro-batches
-            return samples_per_step(trainer, size) // trainer.accumulate_grad_batches
-        return samples_per_step(trainer, size)
+        return pooled_scale(looks) if self._recorder.is_auto else noise_scale(weighted_noise(looks))
 
 
 def describe_noise_scale(scale: NoiseScale) -> str:

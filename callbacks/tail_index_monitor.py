@@ -15,12 +15,15 @@ from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
 from lightning_sgd._run.finding import Finding, with_advice, with_details
 from lightning_sgd._tensors.distributed import gather_texts
+from lightning_sgd.callbacks._monitoring.collected import Collected
 from lightning_sgd.callbacks._monitoring.divergence import has_diverged
 from lightning_sgd.callbacks._monitoring.figures import label_plainly
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
 from lightning_sgd.callbacks._monitoring.norm_findings import Clipping, divergence_finding
-from lightning_sgd.callbacks._monitoring.recorders.gradient_window import NUM_STEPS, GradientWindow
+from lightning_sgd.callbacks._monitoring.recorders.gradient_norms import GradientNorms
+from lightning_sgd.callbacks._monitoring.recorders.gradient_window import GradientWindow
+from lightning_sgd.callbacks._monitoring.recorders.recorder import Follower
 from lightning_sgd.callbacks._monitoring.step_monitor import Source, StepMonitor
 from lightning_sgd.functional.noise.gradient_sample import GradientSample
 from lightning_sgd.functional.noise.gradient_tail_index import (
@@ -135,6 +138,7 @@ class TailIndexMonitor(StepMonitor):
     figure_stem, figure_key, headline = "tail_index", "tail_index/profile", "pooled"
     min_gradients, min_final_gradients, num_sample_copies = 4, 16, 12
     _clipping = Clipping()
+    _recorder: GradientWindow | Collected
 
     def __init__(
         self,
@@ -167,40 +171,30 @@ class TailIndexMonitor(StepMonitor):
     @property
     def gradient_norms(self) -> dict[int, NormHistory]:
         """By index of the optimizer, the ``spikes`` and the ``clip_value``; empty unless the steps are followed."""
-        return self.recorder.histories if isinstance(self.recorder, GradientWindow) else {}
+        return self._norms.histories
 
     def make_recorder(self) -> GradientWindow:
         """Create the window of successive gradients."""
         return GradientWindow(self._num_recorded, self.seed)
 
-    def more_gradients(self) -> str:
-        """Return what to change for a larger sample than the last one."""
-        if self._uses_collector:
-            return super().more_gradients()
-        if self._source.num_recorded < NUM_STEPS:
-            return "train for longer"
-        if self._can_take_passes:
-            return f"set `num_batches={4 * NUM_STEPS}` and `max_overhead=1`"
-        return "average the logged values"
-
     def reset(self) -> None:
         """Clear the results."""
         super().reset()
+        self._norms = GradientNorms()
         self.profiles: dict[str, list[float]] = {}
         self.verdict: str = "undecided"
 
     def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Collect gradients, and estimate the tail index of their noise."""
-        if isinstance(self.recorder, GradientWindow):
-            step, sample = trainer.global_step, self.recorder.sample(trainer, self._is_final)
-            found = json.loads(gather_texts(trainer, json.dumps(self._analyze(sample)))[0])
-        else:
-            sample = self.collector.sample(trainer, pl_module, budget=self)
-            step, found = 0 if sample is None else sample.step, self._analyze(sample)
+        if self._recorder.is_successive:
+            self._norms.update(trainer)
+        found = self._analyze(self._recorder.sample(trainer, self._is_final))
+        if self._recorder.is_successive:  # only rank 0 has the sample
+            found = json.loads(gather_texts(trainer, json.dumps(found))[0])
         if not found:
             return {}
-        self.history.discard(step)
-        self.history.add(step, found["values"])
+        self.history.discard(found["step"])
+        self.history.add(found["step"], found["values"])
         self.profiles, self.verdict = found["profiles"], found["verdict"]
         values = found["values"] | {f"coordinate/{name}": x for name, x in found["layers"].items()}
         indices = (name for name in values if name not in ("coordinate_error", "zero_fraction"))
@@ -229,7 +223,7 @@ class TailIndexMonitor(StepMonitor):
                 precautions = ["If the loss spikes, set `gradient_clip_val`."]
             for precaution in dict.fromkeys(precautions):
                 tails = with_advice(tails, precaution)
-        if (recorder := self.recorder) and recorder.num_recorded < recorder.num_steps:
+        if self._norms.num_recorded < self._norms.num_steps:
             tails = with_details(tails, "Some steps were not read; `max_overhead=None` reads all.")
         return [tails, *findings]
 
@@ -248,8 +242,7 @@ class TailIndexMonitor(StepMonitor):
 
     def _interpret_so_far(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Include the steps since the last measurement, which lead up to the exception."""
-        if isinstance(self.recorder, GradientWindow):
-            self.recorder.enter_own_norms(trainer)
+        self._norms.update_alone(trainer)
         return super()._interpret_so_far(trainer, pl_module)
 
     def _judge_tails(self) -> Finding:
@@ -301,8 +294,11 @@ class TailIndexMonitor(StepMonitor):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the results, and the state of the schedule."""
+        state = super().state_dict()
+        if "recorder" in state:
+            state["recorder"] |= self._norms.state_dict()
         return {
-            **super().state_dict(),
+            **state,
             **self.history.state_dict(),
             "profiles": {name: list(profile) for name, profile in self.profiles.items()},
             "verdict": self.verdict,
@@ -311,9 +307,15 @@ class TailIndexMonitor(StepMonitor):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore :meth:`state_dict`."""
         super().load_state_dict(state_dict)
+        self._norms = GradientNorms()
+        if self.recorder is not None:
+            self._norms.load_state_dict(state_dict["recorder"])
         self.history = TimeSeries.from_state(state_dict)
         self.profiles = {name: list(profile) for name, profile in state_dict["profiles"].items()}
         self.verdict = state_dict["verdict"]
+
+    def _followers(self) -> list[Follower]:
+        return [self._recorder, self._norms] if self._recorder.is_successive else [self._recorder]
 
     def _analyze(self, sample: GradientSample | None) -> dict[str, Any]:
         """Return the indices of a sample as plain data, which can be sent to other ranks."""
@@ -328,7 +330,7 @@ class TailIndexMonitor(StepMonitor):
             "pooled_shuffled": found.pooled_shuffled,
             "zero_fraction": found.coordinate.zero_fraction,
         }
-        if not self._uses_collector:
+        if self._recorder.is_successive:
             values["coordinate"], values["coordinate_error"] = successive_tail_index(
                 sample.rows, generator
             )
@@ -336,8 +338,13 @@ class TailIndexMonitor(StepMonitor):
             "coordinate": list(found.coordinate.profile),
             "pooled": list(found.pooled_profile.profile),
         }
-        verdict = found.coordinate.verdict
-        return {"values": values, "layers": found.layers, "profiles": profiles, "verdict": verdict}
+        return {
+            "step": sample.step,
+            "values": values,
+            "layers": found.layers,
+            "profiles": profiles,
+            "verdict": found.coordinate.verdict,
+        }
 
 
 def _index_or_nan(alpha: float) -> float:

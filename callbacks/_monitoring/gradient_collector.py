@@ -15,7 +15,6 @@ import torch
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.strategies import DDPStrategy
 from torch import Tensor, nn
-from torch.nn.parameter import is_lazy
 
 from lightning_sgd._inputs.validation import expect, expect_one_of, warn_no_effect
 from lightning_sgd._lightning.namespaces import is_instance
@@ -37,7 +36,7 @@ from lightning_sgd.callbacks._monitoring.extra_batches import (
 from lightning_sgd.callbacks._monitoring.look_schedule import LookSchedule
 from lightning_sgd.callbacks._monitoring.messages import UNCOUNTED, Trouble
 from lightning_sgd.callbacks._monitoring.module_state import snapshot_bytes, training_devices
-from lightning_sgd.callbacks._monitoring.recorders.recorder import count_samples
+from lightning_sgd.callbacks._monitoring.recorders.recorder import count_samples, obstacle_in_module
 from lightning_sgd.callbacks._monitoring.replicas import common_weights, ranks_agree
 from lightning_sgd.callbacks._monitoring.step_gradients import StepGradients, gather_interleaved
 from lightning_sgd.functional.layers import plain_name
@@ -342,15 +341,6 @@ class GradientCollector:
             is_permanent = False
         self.trouble = None if len(sample.rows) > 1 else Trouble(step, reason, is_permanent)
         return sample
-
-
-def obstacle_in_module(pl_module: LightningModule) -> str | None:
-    """Return why the module has no gradients yet; ``None`` if it has."""
-    if any(map(is_lazy, pl_module.parameters())):
-        return "lazy modules have no weights before the first batch; measurements begin after it"
-    if not any(param.requires_grad for param in pl_module.parameters()):
-        return "the module has no trainable parameters; unfreeze some with `requires_grad_()`"
-    return None
 
 
 def holds_whole_model(trainer: Trainer) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import Any, ClassVar
 
 from lightning.pytorch import LightningModule, Trainer
@@ -22,13 +23,17 @@ from lightning_sgd._run.finding import (
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._run.reporter import has_override
 from lightning_sgd._tensors.shards import refuse_sharded_model
+from lightning_sgd.callbacks._monitoring.collected import (
+    Collected,
+    ExtraPasses,
+    SingleStep,
+)
 from lightning_sgd.callbacks._monitoring.divergence import has_diverged
-from lightning_sgd.callbacks._monitoring.extra_batches import can_draw
-from lightning_sgd.callbacks._monitoring.gradient_collector import NUM_TIMED, GradientCollector
+from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
-from lightning_sgd.callbacks._monitoring.look_schedule import Sizes
 from lightning_sgd.callbacks._monitoring.messages import Trouble, not_measured
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
+from lightning_sgd.callbacks._monitoring.recorders.recorder import Follower, Recorder
 
 
 class GradientMonitor(Monitor):
@@ -56,8 +61,8 @@ class GradientMonitor(Monitor):
     """Default interval in optimizer steps while the gradients come from the collector."""
 
     history: TimeSeries
-    _awaited: tuple[int, int] | None = None
-    """Count and optimizer step at which the step began that is being recorded."""
+    _recorder: Recorder
+    _can_take_passes = True  # known at the end, for the advice
 
     def __init__(
         self,
@@ -70,8 +75,8 @@ class GradientMonitor(Monitor):
     ) -> None:
         super().__init__(every_n_steps, every_n_epochs, max_overhead, 1, self.collector_interval)
         self.collector, self.takes_passes = collector, collector.takes_passes
-        if collector.takes_passes:
-            self.schedule.sizes = self._sizes(num_ranks=1)
+        self._recorder = self._make_collected()
+        self.schedule.sizes = self._recorder.sizes(num_ranks=1)
         self.log_layers, self.save_figure = log_layers, save_figure
         self.reset()
 
@@ -88,21 +93,17 @@ class GradientMonitor(Monitor):
         return str(self._describe_sample(trainer, pl_module))
 
     def _describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        return self.collector.describe(trainer, pl_module, self.schedule.sizes.full)
+        return self._recorder.describe(trainer)
 
     def obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
         """Return the reason why a measurement cannot give a result; ``None`` if it can."""
-        if self._unsupported:
-            return self._unsupported
-        if self.collector.kept.limit * trainer.world_size < self.min_gradients:
-            remedy = f"`source='microbatches'` with `accumulate_grad_batches={self.min_gradients}`"
-            return f"the batches of the stream are too large to keep; use {remedy}"
-        return self.collector.obstacle(trainer, pl_module)
+        obstacle = self._unsupported or self._recorder.why_idle(trainer, pl_module)
+        reason = self._recorder.reason
+        return f"{reason}; {obstacle}" if obstacle and reason else obstacle
 
     def can_measure(self, trainer: Trainer, pl_module: LightningModule) -> bool:
         """Return whether a measurement could give a result now."""
-        num_kept = self.collector.kept.num_seen * trainer.world_size
-        is_ready = not self._keeps_batches(trainer) or num_kept >= self.min_gradients
+        is_ready = self._recorder.has_sample(trainer, self._is_final)
         return is_ready and super().can_measure(trainer, pl_module)
 
     def is_due(self, trainer: Trainer, ahead: int = 0) -> bool:
@@ -121,18 +122,13 @@ class GradientMonitor(Monitor):
         if self.schedule.begin is not None:
             return self.size
         num_passes = math.ceil(self.schedule.sizes.full / trainer.world_size)
-        num_bytes = self._peak_bytes(trainer, trainer.lightning_module)
+        num_bytes = self._recorder.peak_bytes(trainer, trainer.lightning_module)
         step_seconds = pass_seconds * trainer.accumulate_grad_batches
         return self.expect_cost(trainer, num_passes * pass_seconds, num_bytes, step_seconds)
 
     def more_gradients(self) -> str:
         """Return what to change for a larger sample than the last one."""
-        if not self.collector.takes_passes:
-            return "use `source='extra'`"
-        if self.size < self.schedule.sizes.full:
-            return "raise `max_overhead`"
-        is_short = 0 < self.collector.kept.num_seen < self.collector.kept.num_wanted
-        return "raise `every_n_steps`, or train for longer" if is_short else "raise `num_batches`"
+        return self._recorder.remedy(self._can_take_passes)
 
     @property
     def times(self) -> list[int]:
@@ -157,7 +153,7 @@ class GradientMonitor(Monitor):
         """Return how many gradients are collected, and why the first ones gave no result."""
         describe = self.describe_sample if self._has_custom_start() else self._describe_sample
         sample = describe(trainer, pl_module)
-        trouble = self.collector.trouble
+        trouble = self._recorder.last_trouble
         lost = ", of which nothing could be measured at step {}, because {}"
         return sample + detail(lost.format(*trouble)) if trouble else sample
 
@@ -169,7 +165,7 @@ class GradientMonitor(Monitor):
         # Advice from earlier measurements still holds after a float16 overflow, but not after divergence.
         if divergence := self._find_divergence(trainer, is_local=self._is_interrupted):
             return [divergence]
-        trouble = self.collector.trouble
+        trouble = self._recorder.last_trouble
         lost = "" if trouble is None else _describe_trouble(trouble)
         if not self.history.times:
             finding = not_measured(sentences("no gradient noise was measured.", lost))
@@ -185,7 +181,7 @@ class GradientMonitor(Monitor):
         if trouble is not None:
             finding = with_caveat(finding, f"Step {trouble.step} gave no result.")
             return [with_details(finding, lost), *others]
-        if self.collector.steps and self.times[-1] + 1 < trainer.global_step:
+        if self._recorder.starts_measurements and self.times[-1] + 1 < trainer.global_step:
             stale = (
                 "The last step was not recorded; `source='extra'` always measures the final model."
             )
@@ -195,7 +191,7 @@ class GradientMonitor(Monitor):
 
     def _find_divergence(self, trainer: Trainer, *, is_local: bool) -> Finding | None:
         """Return that the weights are not finite, if a measurement has failed; see :func:`has_diverged`."""
-        trouble = self.collector.trouble
+        trouble = self._recorder.last_trouble
         if trouble is None or not has_diverged(trainer.lightning_module, is_local=is_local):
             return None
         return diverged("training diverged.", details=_describe_trouble(trouble), step=trouble.step)
@@ -213,7 +209,8 @@ class GradientMonitor(Monitor):
 
     def _advise_more_measurements(self, finding: Finding, trainer: Trainer) -> Finding:
         num = len(self.history.times)
-        if num < ENOUGH_LOOKS and self._keeps_batches(trainer):  # a shorter interval would not help
+        if num < ENOUGH_LOOKS and self._recorder.keeps_batches(trainer):
+            # A shorter interval would not help.
             needs = f"{self.min_gradients} or more batches of a stream"
             return with_advice(finding, f"A measurement takes {needs}; train for longer.")
         return self._with_too_few(finding, trainer, num)
@@ -237,66 +234,52 @@ class GradientMonitor(Monitor):
             self._unsupported = "DeepSpeed scales and keeps the gradients itself; use `ddp`"
             return
         self.refuse_shards(pl_module)
-        if self.collector.steps is not None:
-            self.collector.steps.refuse_single_gradients(trainer)
-        else:
-            self.schedule.sizes = self._sizes(trainer.world_size)
+        self._recorder.prepare(trainer)
+        self.schedule.sizes = self._recorder.sizes(trainer.world_size)
         self.collector = self.collector.shared(trainer)
         self.collector.reset()
-        self._awaited = None
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Estimate the memory for the start message, which may come before any measurement."""
         if self.obstacle(trainer, pl_module) is None:
-            self._num_bytes = self._peak_bytes(trainer, pl_module)
+            self._num_bytes = self._recorder.peak_bytes(trainer, pl_module)
         super().on_train_start(trainer, pl_module)
 
     def on_train_batch_start(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
     ) -> None:
-        """If a measurement is due, record the gradients of the step that begins."""
-        if self._keeps_batches(trainer):
-            self._before_step(trainer, self._keep, trainer, batch)
-        if self.collector.steps is None:
-            return
-        count = self._count(trainer)
-        is_last = trainer.global_step + 1 >= self._run_length
-        is_due = is_last or self.schedule.is_due(count) or self.is_due(trainer)
-        is_wanted = is_due and self._awaited is None and self.can_measure(trainer, pl_module)
-        if is_wanted and self.collector.begin_step(trainer, pl_module, batch_idx):
-            self._awaited = count, trainer.global_step
-        if self._awaited is not None:
-            self.collector.steps.begin_batch(trainer, batch, batch_idx)
+        """Prepare for the forward pass."""
+
+        def begin(follower: Follower) -> None:
+            follower.begin_batch(trainer, batch, batch_idx)
+
+        if self._recorder.waits_for_hooks:  # these may copy the module or freeze layers
+            self._before_step(trainer, self._record_with, begin)
+        else:
+            self._record_with(begin)
 
     def on_before_backward(self, trainer: Trainer, pl_module: LightningModule, *args: Any) -> None:
-        """Start recording the gradients of this backward pass."""
-        if self.collector.steps is not None:
-            self.collector.steps.set_recording(True)
+        """Prepare for the backward pass."""
+        self._record_with(lambda follower: follower.before_backward(trainer, *args))
 
     def on_after_backward(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Stop recording."""
-        if self.collector.steps is not None:
-            self.collector.steps.set_recording(False)
+        """Record the backward pass."""
+        self._record_with(lambda follower: follower.after_backward(trainer))
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, *args: Any, **kwargs: Any
     ) -> None:
         """Measure if it is due or gradients were recorded, after the last batch of an optimizer step."""
         super().on_train_batch_end(trainer, pl_module, *args, **kwargs)
-        if self._awaited is None or self._awaited[1] == trainer.global_step:
-            return
-        (count, _), self._awaited = self._awaited, None
-        seconds = self.collector.finish_step(trainer)
-        if self.collector.sample(trainer, pl_module) is not None:
+        if (step := self._recorder.finish_step(trainer)) is not None:
             # Lightning has not counted this step yet, which is right: the gradients are from before it.
-            super()._look_if_affordable(trainer, pl_module, count=count, spent=seconds)
+            super()._look_if_affordable(trainer, pl_module, count=step.tick, spent=step.seconds)
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
     ) -> None:
-        """Remove hooks from the parameters."""
-        if self.collector.steps is not None:
-            self.collector.steps.abandon()
+        """Remove all hooks."""
+        self._record_with(lambda follower: follower.remove_hooks())
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Free the gradients."""
@@ -304,43 +287,36 @@ class GradientMonitor(Monitor):
 
     def _after_stop(self, trainer: Trainer, hook: str) -> None:
         """Stop the monitors that share the collector too, because its state may now differ between ranks."""
-        if trainer.world_size > 1 and not self._has_cleaned_up and self._uses_collector:
+        shared = self._recorder.collector
+        if trainer.world_size > 1 and not self._has_cleaned_up and shared is not None:
             for each in trainer.callbacks:  # type: ignore[attr-defined]  # set by a connector
-                is_user = isinstance(each, GradientMonitor) and each._uses_collector
-                if is_user and each.collector is self.collector:
+                if isinstance(each, GradientMonitor) and each._recorder.collector is shared:
                     each._guard.stop(str(self._guard.cause))
         super()._after_stop(trainer, hook)
 
-    @property
-    def _uses_collector(self) -> bool:
-        return True
+    def _make_collected(self, reason: str | None = None) -> Collected:
+        """Create the source that the collector's settings ask for; ``reason`` is why ``auto`` has chosen it."""
+        if self.collector.takes_passes:
+            return ExtraPasses(self, self._is_due_within, reason)
+        return SingleStep(self, self._count_if_due)
 
-    def _keeps_batches(self, trainer: Trainer) -> bool:
-        return self.takes_passes and not can_draw(trainer.train_dataloader)
+    def _is_due_within(self, trainer: Trainer, num_steps: int) -> bool:
+        is_ending = trainer.global_step + num_steps >= self._run_length
+        return is_ending or self.is_due(trainer, num_steps)
 
-    def _keep(self, trainer: Trainer, batch: Any) -> None:
-        kept, num = self.collector.kept, math.ceil(self.schedule.sizes.full / trainer.world_size)
-        if kept.num_seen or self.obstacle(trainer, trainer.lightning_module) is None:
-            ahead = math.ceil(num / trainer.accumulate_grad_batches)
-            is_ending = trainer.global_step + ahead >= self._run_length
-            kept.add(trainer, batch, num, is_ending or self.is_due(trainer, ahead))
+    def _count_if_due(self, trainer: Trainer) -> int | None:
+        count = self._count(trainer)
+        is_last = trainer.global_step + 1 >= self._run_length
+        is_due = is_last or self.schedule.is_due(count) or self.is_due(trainer)
+        return count if is_due and self.can_measure(trainer, trainer.lightning_module) else None
 
-    def _peak_bytes(self, trainer: Trainer, pl_module: LightningModule) -> int:
-        return self.collector.peak_bytes(trainer, pl_module, self.num_sample_copies)
-
-    def _sizes(self, num_ranks: int) -> Sizes:
-        """Return sample sizes that keep all ranks busy."""
-        full = self.collector.num_gradients
-        smallest, final = (
-            min(num_ranks * max(math.ceil(num / num_ranks), NUM_TIMED), full)
-            for num in (self.min_gradients, self.min_final_gradients)
-        )
-        return Sizes(full, smallest, final, math.lcm(num_ranks, self.min_gradients))
+    def _record_with(self, call: Callable[[Follower], None]) -> None:
+        call(self._recorder)
 
     def _look_if_affordable(  # type: ignore[override]  # passes them on
         self, trainer: Trainer, pl_module: LightningModule, **settings: Any
     ) -> None:
-        if self.collector.steps is None:
+        if not self._recorder.starts_measurements:
             super()._look_if_affordable(trainer, pl_module, **settings)
 
 

@@ -10,7 +10,7 @@ from torch.optim import SGD, Adam, AdamW
 
 from lightning_sgd._lightning.namespaces import is_overridden
 from lightning_sgd._run.finding import Finding, diverged, sentences
-from lightning_sgd.callbacks._monitoring.recorders.gradient_window import gives_votes
+from lightning_sgd.callbacks._monitoring.recorders.optimizer_reader import gives_votes
 from lightning_sgd.functional.noise.spikes import NormHistory
 
 NOTICEABLE, NEARLY_ALL = 0.1, 0.8

@@ -21,14 +21,9 @@ from lightning_sgd._run.length import num_training_steps
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd._tensors.shards import refuse_flattened_model
 from lightning_sgd.callbacks._monitoring import messages
-from lightning_sgd.callbacks._monitoring.gradient_collector import (
-    GradientSource,
-    holds_whole_model,
-    obstacle_in_module,
-)
+from lightning_sgd.callbacks._monitoring.gradient_collector import GradientSource, holds_whole_model
 from lightning_sgd.callbacks._monitoring.gradient_monitor import GradientMonitor
-from lightning_sgd.callbacks._monitoring.look_schedule import Sizes
-from lightning_sgd.callbacks._monitoring.recorders.recorder import Collected, Recorder
+from lightning_sgd.callbacks._monitoring.recorders.recorder import Follower, Recorder
 
 Source: TypeAlias = Literal["auto", "extra", "microbatches", "ranks"]
 
@@ -39,25 +34,23 @@ FREE_SECONDS = 1.0
 
 
 class StepMonitor(GradientMonitor):
-    """Measure from a :class:`Recorder` with ``source="auto"``, and as a :class:`GradientMonitor` otherwise.
+    """Measure from a recorder of all steps with ``source="auto"``, and as a :class:`GradientMonitor` otherwise.
 
     If the recorder rejects the run, extra passes take over. They also continue a checkpoint that was made with them.
     """
 
-    _source: Recorder = Collected()
     _is_auto = False
     _pools_passes = False  # whether extra passes that take over keep the short interval
-    _can_take_passes = True  # known at the end, for the advice
     _recording_seconds = 0.0
 
     @property
     def recorder(self) -> Recorder | None:
         """What follows the training steps; ``None`` while gradients come from the collector."""
-        return None if self._uses_collector else self._source
+        return self._recorder if self._recorder.collector is None else None
 
     @recorder.setter
     def recorder(self, recorder: Recorder | None) -> None:
-        self._source = Collected() if recorder is None else recorder
+        self._recorder = self._make_collected() if recorder is None else recorder
 
     def choose_source(self, source: Source, *, wants_passes: bool) -> GradientSource:
         """Return the collector's source, given whether an argument of extra passes is set; call it first."""
@@ -72,43 +65,27 @@ class StepMonitor(GradientMonitor):
     @property
     def recording_seconds(self) -> float:
         """Time that following the steps has taken, besides the measurements."""
-        return self._recording_seconds + self._source.hook_seconds
+        return self._recording_seconds + self._recorder.hook_seconds
 
     def reset(self) -> None:
         """Clear the results, and begin with the recorder again."""
         super().reset()
-        self._source = self.make_recorder() if self._is_auto else Collected()
+        self._recorder = self.make_recorder() if self._is_auto else self._make_collected()
         self._recording_seconds = 0.0
 
     def refuse_shards(self, pl_module: LightningModule) -> None:
         """Accept FSDP2 if the steps are recorded."""
-        if not self._follows_steps:
+        if not self._recorder.is_auto:
             super().refuse_shards(pl_module)
         refuse_flattened_model(pl_module, type(self).__name__)
-
-    def obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
-        """Return why nothing can be measured; ``None`` if something can."""
-        if not self._uses_collector:
-            return obstacle_in_module(pl_module)
-        obstacle = super().obstacle(trainer, pl_module)
-        return f"{self._rejection}; {obstacle}" if obstacle and self._rejection else obstacle
-
-    def can_measure(self, trainer: Trainer, pl_module: LightningModule) -> bool:
-        """Return whether a measurement could give a result now."""
-        return self._source.has_sample(self._is_final) and super().can_measure(trainer, pl_module)
-
-    def _describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> str:
-        """Name the source."""
-        collected = super()._describe_sample(trainer, pl_module) if self._uses_collector else ""
-        return collected + self._source.describe()
 
     def _conclude(self, trainer: Trainer, pl_module: LightningModule) -> tuple[list[Finding], str]:
         """Also warn if a default monitor has no result and has not said so."""
         self._can_take_passes = self.collector.obstacle(trainer, pl_module) is None
-        is_silent = self._follows_steps and not self._has_result() and not self._warning
+        is_silent = self._recorder.is_auto and not self._has_result() and not self._warning
         is_trial = trainer.fast_dev_run or not trainer.global_step  # type: ignore[attr-defined]  # set by a connector
         if is_silent and not is_trial and trainer.is_global_zero:
-            trouble = self.collector.trouble
+            trouble = self._recorder.last_trouble
             short = f"the run ended at step {trainer.global_step}; train for longer"
             reason = self.obstacle(trainer, pl_module) or (trouble.reason if trouble else short)
             warn_no_effect(f"{type(self).__name__} is idle: it has no result, because {reason}.")
@@ -120,7 +97,7 @@ class StepMonitor(GradientMonitor):
 
     def steps_between_looks(self, trainer: Trainer) -> float:
         """Return the interval in optimizer steps, also to an earlier callback's startup checks."""
-        if not self._uses_collector and self._last_count is None:
+        if self._last_count is None:
             self._plan(trainer)
         return super().steps_between_looks(trainer)
 
@@ -134,132 +111,96 @@ class StepMonitor(GradientMonitor):
         keys = [*self.metric_keys, *(numbered_key(key, suffix) for key in self.metric_keys)]
         key = next((key for key in watched if key in keys), None)
         if key and self._is_auto and not self._restored and holds_whole_model(trainer):
-            self._source = Collected(f"a callback needs `{key}` from the start")
+            self._recorder = self._make_collected(f"a callback needs `{key}` from the start")
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Set the default interval, which depends on the source and the length of the run."""
         if self._unsupported:  # only now: DeepSpeed restores a checkpoint after `on_fit_start`
-            self._source = Collected()
+            self._recorder = self._make_collected()
         self._plan(trainer)
-        if not self._uses_collector and self._last_count is None:  # nothing to measure yet
+        if self._last_count is None and self._recorder.needs_steps:
             self._last_count = self._count(trainer)
             self.schedule.skip(self._last_count)
         super().on_train_start(trainer, pl_module)
-
-    def on_train_batch_start(
-        self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
-    ) -> None:
-        """Prepare for the forward pass."""
-        super().on_train_batch_start(trainer, pl_module, batch, batch_idx)
-        if not self._uses_collector:  # hooks of the user may copy the module or freeze layers
-            self._before_step(trainer, self._record_with, lambda x: x.begin_batch(trainer, batch))
-
-    def on_before_backward(self, trainer: Trainer, pl_module: LightningModule, *args: Any) -> None:
-        """Prepare for the backward pass."""
-        super().on_before_backward(trainer, pl_module, *args)
-        self._record_with(lambda recorder: recorder.before_backward(trainer, *args))
-
-    def on_after_backward(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Record the backward pass."""
-        super().on_after_backward(trainer, pl_module)
-        self._record_with(lambda recorder: recorder.after_backward(trainer))
 
     def on_before_optimizer_step(
         self, trainer: Trainer, pl_module: LightningModule, optimizer: Optimizer
     ) -> None:
         """Record the gradient before it is clipped."""
-        self._record_with(lambda recorder: recorder.before_step(trainer, optimizer))
+        self._record_with(lambda follower: follower.before_step(trainer, optimizer))
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, *args: Any, **kwargs: Any
     ) -> None:
         """Finish the record, name the source once it is known, and measure if it is due."""
-        self._record_with(lambda recorder: recorder.end_batch(trainer))
-        if self._source.obstacle:
-            self._fall_back(trainer, pl_module, self._source.obstacle)
-        elif self._is_waiting and not self._uses_collector:
+        self._record_with(lambda follower: follower.end_batch(trainer))
+        if self._recorder.obstacle:
+            self._fall_back(trainer, pl_module, self._recorder.obstacle)
+        elif self._is_waiting:
             self._start(trainer, pl_module)
         super().on_train_batch_end(trainer, pl_module, *args, **kwargs)
-        trouble = self.collector.trouble
-        if self._rejection and trouble and trouble.is_permanent and not self._warning:
+        trouble = self._recorder.last_trouble
+        if self._recorder.reason and trouble and trouble.is_permanent and not self._warning:
             # To warn: a stream's obstacle shows only in its first passes.
             self._start(trainer, pl_module)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Measure what is left, and print the end message."""
-        self._record_with(lambda recorder: recorder.remove_hooks())
-        if self._is_waiting and not self._uses_collector:
+        self._record_with(lambda follower: follower.remove_hooks())
+        if self._is_waiting and not self._recorder.is_settled:
             super()._start(trainer, pl_module)
         super().on_train_end(trainer, pl_module)
 
-    def on_exception(
-        self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
-    ) -> None:
-        """Remove all hooks."""
-        super().on_exception(trainer, pl_module, exception)
-        self._record_with(lambda recorder: recorder.remove_hooks())
-
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the schedule and the recorder."""
-        own = self._source.state_dict()
-        if not self._uses_collector:
+        own = self._recorder.state_dict()
+        if self.recorder is not None:
             own = {"recorder": own | {"seconds": self.recording_seconds}}
         return super().state_dict() | own
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         super().load_state_dict(state_dict)
-        self._source = Collected()
+        self._recorder = self._make_collected()
         if self._is_auto and "recorder" in state_dict:
             state_dict = state_dict["recorder"]
-            self._source, self._recording_seconds = self.make_recorder(), state_dict["seconds"]
-        self._source.load_state_dict(dict(state_dict))
+            self._recorder, self._recording_seconds = self.make_recorder(), state_dict["seconds"]
+        self._recorder.load_state_dict(dict(state_dict))
 
-    @property
-    def _uses_collector(self) -> bool:
-        return isinstance(self._source, Collected)
-
-    @property
-    def _rejection(self) -> str | None:
-        return self._source.reason if isinstance(self._source, Collected) else None
-
-    @property
-    def _follows_steps(self) -> bool:
-        """Whether ``auto`` chose the source, which a checkpoint of explicit extra passes prevents."""
-        return not self._uses_collector or self._rejection is not None
+    def _followers(self) -> list[Follower]:
+        return [self._recorder]
 
     def _has_result(self) -> bool:
         return bool(self.times)
 
-    def _peak_bytes(self, trainer: Trainer, pl_module: LightningModule) -> int:
-        return super()._peak_bytes(trainer, pl_module) if self._uses_collector else 0
-
     def _log(self, trainer: Trainer, values: Mapping[str, float], num_uncounted: int) -> None:
-        if not self._uses_collector:  # for the end message, which then looks for divergence
-            lost = messages.Trouble(trainer.global_step, self._source.trouble)
-            self.collector.trouble = None if values else lost
-            self._pace(trainer, self._source)
+        self._recorder.note_measurement(trainer.global_step, bool(values))
+        self._pace(trainer)
         super()._log(trainer, values, num_uncounted)
 
-    def _pace(self, trainer: Trainer, recorder: Recorder) -> None:
+    def _pace(self, trainer: Trainer) -> None:
         """Space the next recorded steps to fit the budget; a collective."""
-        if (budget := self.schedule.max_overhead) is not None:
-            spent = self.recording_seconds
-            allowed = budget / 2 * max(self._seconds() - spent, 1e-9)
-            ratio = spent / allowed * recorder.num_steps / max(recorder.num_recorded, 1)
-            (ratio,) = reduce_max(trainer, [ratio if spent > allowed + FREE_SECONDS else 1.0])
-            recorder.stride = min(max(math.ceil(ratio), 1), MAX_INTERVAL)
+        followers = [each for each in self._followers() if each.num_steps]
+        if not followers or (budget := self.schedule.max_overhead) is None:
+            return
+        spent = self.recording_seconds
+        allowed = budget / 2 * max(self._seconds() - spent, 1e-9)
+        ratio = spent / allowed * followers[0].num_steps / max(followers[0].num_recorded, 1)
+        (ratio,) = reduce_max(trainer, [ratio if spent > allowed + FREE_SECONDS else 1.0])
+        for follower in followers:
+            follower.stride = min(max(math.ceil(ratio), 1), MAX_INTERVAL)
 
-    def _record_with(self, call: Callable[[Recorder], None]) -> None:
+    def _record_with(self, call: Callable[[Follower], None]) -> None:
         begin = time.perf_counter()
-        call(self._source)
+        for follower in self._followers():
+            call(follower)
         self._recording_seconds += time.perf_counter() - begin
 
     def _plan(self, trainer: Trainer) -> None:
         if not self._is_auto:
             return
-        self.takes_passes = self._uses_collector
-        sizes = self._sizes(trainer.world_size) if self.takes_passes else Sizes()
-        is_pooled = self._pools_passes and self._rejection is not None
+        self.takes_passes = self._recorder.takes_passes
+        sizes = self._recorder.sizes(trainer.world_size)
+        is_pooled = self._pools_passes and self._recorder.reason is not None
         # The variance of the estimate of ‖G‖² falls with the square of the number of gradients.
         self.schedule.sizes = sizes._replace(full=2 * sizes.full) if is_pooled else sizes
         if self._has_default_interval:
@@ -271,7 +212,8 @@ class StepMonitor(GradientMonitor):
 
     def _fall_back(self, trainer: Trainer, pl_module: LightningModule, reason: str) -> None:
         self._recording_seconds = self.recording_seconds + self.schedule.spent
-        self._source = Collected(reason)
+        self.collector.trouble = self._recorder.last_trouble
+        self._recorder = self._make_collected(reason)
         self._plan(trainer)
         self.schedule.reset()
         if not self._is_waiting and self.obstacle(trainer, pl_module) is None:
@@ -284,13 +226,17 @@ class StepMonitor(GradientMonitor):
 
     def _start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Hold the start message back until it can name the source."""
-        self._is_waiting = not self._source.is_settled and self.obstacle(trainer, pl_module) is None
+        self._is_waiting = (
+            not self._recorder.is_settled and self.obstacle(trainer, pl_module) is None
+        )
         if not self._is_waiting:
             super()._start(trainer, pl_module)
 
     def _num_steps_watched(self, trainer: Trainer) -> int:
         """Count from the start of the run, where the first measurement comes later."""
-        return trainer.global_step if self._follows_steps else super()._num_steps_watched(trainer)
+        return (
+            trainer.global_step if self._recorder.is_auto else super()._num_steps_watched(trainer)
+        )
 
     def _describe_overhead(self) -> str:
         seconds = self.recording_seconds

@@ -133,6 +133,9 @@ MODULES = {
 
 NAMES = {
     "_system.loader_workers:WorkerShield": "strategies._stopping.grace_period:GracePeriod",
+    "callbacks._monitoring.recorders.recorder:Collected": (
+        "callbacks._monitoring.collected:ExtraPasses"
+    ),
     "callbacks._monitoring.recorders.noise_recorder:_Microbatches": (
         "callbacks._monitoring.recorders._batch_sources:Microbatches"
     ),

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from functools import partial, partialmethod
+from operator import attrgetter
 from typing import Any, TypeAlias
 
 import torch
@@ -20,14 +21,15 @@ from lightning_sgd._lightning.namespaces import matching
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._run.reporter import FindingStore, Reporter
 from lightning_sgd.callbacks._monitoring._guard import Guard
+from lightning_sgd.callbacks._monitoring.collected import Collected
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector, KeptBatches
+from lightning_sgd.callbacks._monitoring.gradient_monitor import GradientMonitor
 from lightning_sgd.callbacks._monitoring.guarded_callback import GuardedCallback
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.callbacks._monitoring.recorders._batch_sources import Successive, padded_sums
+from lightning_sgd.callbacks._monitoring.recorders.gradient_norms import GradientNorms
 from lightning_sgd.callbacks._monitoring.recorders.gradient_window import GradientWindow
 from lightning_sgd.callbacks._monitoring.recorders.noise_recorder import NoiseRecorder
-from lightning_sgd.callbacks._monitoring.recorders.recorder import Collected
-from lightning_sgd.callbacks._monitoring.step_monitor import StepMonitor
 from lightning_sgd.callbacks._training._renamed_keys import RenamedKeys
 from lightning_sgd.callbacks.batch_size_doubling.batch_size_doubling import BatchSizeDoubling
 from lightning_sgd.callbacks.byzantine_monitor import ByzantineMonitor
@@ -44,6 +46,7 @@ from lightning_sgd.callbacks.tail_averaging.averaged_weights import AveragedWeig
 from lightning_sgd.callbacks.tail_averaging.batch_statistics import AverageStatistics
 from lightning_sgd.callbacks.tail_averaging.module_weights import ModuleWeights
 from lightning_sgd.callbacks.tail_averaging.tail_averaging import LoopPatches, TailAveraging
+from lightning_sgd.callbacks.tail_index_monitor import TailIndexMonitor
 from lightning_sgd.callbacks.weight_rescaling.weight_rescaling import WeightRescaling
 from lightning_sgd.functional.distributed.local_sgd import PeriodSchedule
 from lightning_sgd.functional.distributed.traffic import PeakBytes
@@ -102,6 +105,27 @@ def _fixed_source(old: Any) -> Callable[[object], bool]:
     return _never
 
 
+def _recorder(old: Any) -> object:
+    """Keep a recorder of the steps. The other sources were a placeholder, or nothing."""
+    source = _take(old, "_source", None) or _take(old, "recorder", None)
+    if source is not None and not isinstance(source, Collected):
+        return source
+    make = attrgetter("_make_collected")(old)
+    return make(getattr(source, "reason", None))
+
+
+def _gradient_norms(old: Any) -> GradientNorms:
+    """Move the norms out of the window, which used to keep them."""
+    norms = GradientNorms()
+    if (window := old.recorder) is not None:
+        for name in ("histories", "_steps", "_squares", "_is_sliced"):
+            setattr(norms, name, _take(window, name, getattr(norms, name)))
+        for name in ("stride", "num_steps", "num_recorded"):
+            setattr(norms, name, getattr(window, name))
+        vars(window).update(_staged={}, _stepped={})
+    return norms
+
+
 def _never(_: object) -> bool:
     return False
 
@@ -134,6 +158,7 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "_dead_units": lambda _: DeadUnitJudge(),
     },
     GradientCollector: {"_sampled_at": -1, "kept": lambda _: KeptBatches()},
+    GradientMonitor: {"_recorder": _recorder},
     GradientWindow: {"_began_at": 0},
     Guard: {
         "is_set_up": False,
@@ -164,7 +189,6 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "failures": lambda _: {},
         "last_sound": -1,
     },
-    StepMonitor: {"_source": lambda old: _take(old, "recorder", None) or Collected()},
     Successive: {"_moving_sums": lambda old: padded_sums(_take(old, "_recent", torch.zeros(0)))},
     TailAveraging: {
         "keep_average": False,
@@ -173,6 +197,7 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "_own_average": lambda _: OwnAverage(),
         "_renamed_keys": lambda _: RenamedKeys(),
     },
+    TailIndexMonitor: {"_norms": _gradient_norms},
     WeightRescaling: {"_renamed_keys": lambda _: RenamedKeys()},
     # Strategies and their parts.
     ByzantineStrategy: {

@@ -34,7 +34,7 @@ from lightning_sgd import (
     TailIndexMonitor,
 )
 from lightning_sgd.callbacks._monitoring import step_monitor
-from lightning_sgd.callbacks._monitoring.recorders.gradient_window import GradientWindow
+from lightning_sgd.callbacks._monitoring.recorders.recorder import Follower
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:Experiment logs directory", "ignore:`training_step` returned `None`"
@@ -383,7 +383,7 @@ def test_one_batch_with_a_nan(run, num_steps):
 
 
 def test_unread_steps_leave_the_cause_of_a_nan_open(run, monkeypatch):
-    monkeypatch.setattr(GradientWindow, "stride", 10)
+    monkeypatch.setattr(Follower, "stride", 10)
     monkeypatch.setattr(TailIndexMonitor, "_pace", lambda *args: None)
     data = plane(32 * 80)
     data.tensors[0][32 * 57, 0] = math.nan

@@ -38,8 +38,13 @@ RANKS = partial(sgd.RankMonitor, **EVERY, min_side=1, save_figure=False)
 
 def spaced(monitor):
     """Record one step in 2 or 3, as a tight budget does, with another stride after each measurement."""
+
+    def pace(trainer):
+        for follower in monitor._followers():
+            follower.stride = 2 + (follower.stride == 2)
+
     # A partial, or the guard would take the faults of this module for the user's.
-    monitor._pace = partial(lambda _, x: setattr(x, "stride", 2 + (x.stride == 2)))
+    monitor._pace = partial(pace)
     return monitor
 
 

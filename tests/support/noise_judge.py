@@ -131,7 +131,9 @@ def judge_noise_scale(monitor, oracle, snapshots):
     # The first reference is no more precise than the monitor, so it decides clear cases only.
     if not scale.low / 1.4 <= expected <= 1.4 * scale.high:
         expected = oracle.noise_scale(snapshots.between(*window, 3 * NUM_POINTS), 2 * NUM_GRADIENTS)
-    details = f"brute force {expected:.3g}; {finding.partition('. ')[0]}; {monitor._rejection}"
+    details = (
+        f"brute force {expected:.3g}; {finding.partition('. ')[0]}; {monitor._recorder.reason}"
+    )
     if not scale.low / 2 <= expected <= 2 * scale.high:
         return Verdict(WRONG, details)
     return Verdict(RIGHT if scale.high < math.inf else UNBOUNDED, details)

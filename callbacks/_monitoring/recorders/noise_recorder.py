@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from lightning_sgd._run.length import num_training_steps
 from lightning_sgd._tensors.distributed import reduce_max, reduce_sum
 from lightning_sgd._tensors.shards import local_part
+from lightning_sgd.callbacks._monitoring.extra_batches import can_draw, draws_from_all_rows
 from lightning_sgd.callbacks._monitoring.recorders._batch_sources import (
     MIN_MOMENTUM,
     Microbatches,
@@ -26,6 +27,7 @@ from lightning_sgd.callbacks._monitoring.recorders._batch_sources import (
 from lightning_sgd.callbacks._monitoring.recorders._example_source import Examples
 from lightning_sgd.callbacks._monitoring.recorders.recorder import (
     ModuleIndex,
+    NoiseEstimate,
     Recorder,
     inverse_loss_scale,
     samples_by_loader,
@@ -34,7 +36,7 @@ from lightning_sgd.callbacks._monitoring.recorders.recorder import (
 from lightning_sgd.callbacks._monitoring.recorders.taps import Taps
 from lightning_sgd.callbacks._monitoring.replicas import is_synchronous
 from lightning_sgd.data.effective_batch import samples_per_step
-from lightning_sgd.functional.noise.noise_scale import GradientNoise
+from lightning_sgd.functional.noise.noise_scale import GradientNoise, with_replacement
 from lightning_sgd.functional.noise.step_noise import NUM_MOMENTS, mean_noise, moments_of
 from lightning_sgd.functional.precision import widest_dtype
 
@@ -47,10 +49,10 @@ _SOURCES = {kind.name: kind for kind in (Ranks, Microbatches, Successive, Exampl
 class NoiseRecorder(Recorder):
     """Sum estimates of Tr(Σ) and ‖G‖² over training steps, from the first source that is valid.
 
-    ``can_draw`` tells whether extra passes could draw whole batches, which then go before per-example gradients.
+    ``can_draw_batches`` tells whether extra passes could draw batches, which then go before per-example gradients.
 
     Attributes:
-        batch_size: Samples of the largest batch since the last :meth:`take`; in manual optimization, of all batches
+        batch_size: Samples of the largest batch since the last estimate; in manual optimization, of all batches
             of a step.
         rejected: By source, why this run has contradicted its assumptions.
     """
@@ -60,14 +62,14 @@ class NoiseRecorder(Recorder):
         num_coordinates: int | None,
         by_layer: bool,
         seed: int,
-        can_draw: Callable[[Trainer], bool],
+        can_draw_batches: Callable[[Trainer], bool],
     ) -> None:
         self.num_coordinates, self.by_layer, self.seed = num_coordinates, by_layer, seed
         self.is_settled = self._is_tapped = self._misses_backward = False
         self.names: list[str] = []
         self.rejected: dict[str, str] = {}
         self._source: Source | None = None
-        self._taps, self._can_draw = Taps(), can_draw
+        self._taps, self._can_draw = Taps(), can_draw_batches
         self._index: ModuleIndex | None = None
         self.batch_size = self._num_pending = self._stale_at = 0
         self._num_batches = self._size = self._began_at = 0  # of the step and the batch in progress
@@ -88,15 +90,21 @@ class NoiseRecorder(Recorder):
         """Time spent in hooks on tensors and modules."""
         return self._taps.seconds
 
-    def describe(self) -> str:
+    def describe(self, trainer: Trainer) -> str:
         """Name the source."""
         return self._source.words if self._source else "the gradients of the training steps"
 
-    def has_sample(self, is_final: bool) -> bool:
-        """Return whether a step gave an estimate since the last :meth:`take`."""
+    def has_sample(self, trainer: Trainer, is_final: bool) -> bool:
+        """Return whether a step gave terms since the last estimate."""
         return self._num_pending > 0
 
-    def begin_batch(self, trainer: Trainer, batch: Any) -> None:
+    def remedy(self, can_take_passes: bool) -> str:
+        """Name extra passes, unless they are impossible or were no option for ``auto`` either."""
+        if can_take_passes and self.source != Examples.name:
+            return "`source='extra', num_batches=64, max_overhead=1`"
+        return ""
+
+    def begin_batch(self, trainer: Trainer, batch: Any, batch_idx: int) -> None:
         """Choose the source, and attach hooks if this step is recorded."""
         module, self._began_at = trainer.lightning_module, trainer.global_step
         self._num_batches += 1
@@ -198,8 +206,26 @@ class NoiseRecorder(Recorder):
             self._reject(self._source.contradiction)
         return self._source is not None
 
-    def take(self, trainer: Trainer) -> dict[str, GradientNoise]:
-        """Return the means since the last call, by parameter and for all of them under ``""``; a collective."""
+    def estimate_noise(self, trainer: Trainer, is_final: bool) -> NoiseEstimate | None:
+        """Return the means since the last call; a collective."""
+        noises = self._take(trainer)
+        (size,) = reduce_max(trainer, [self.batch_size])
+        self.batch_size = 0
+        if not noises:
+            return None
+        loader: Any = trainer.train_dataloader
+        if (
+            can_draw(loader)
+            and draws_from_all_rows(trainer, loader)
+            and not getattr(loader.sampler, "replacement", False)
+        ):
+            noises = {name: with_replacement(x, len(loader.dataset)) for name, x in noises.items()}
+        batch_size = samples_per_step(trainer, int(size))
+        return NoiseEstimate(
+            trainer.global_step, noises, batch_size, [str(self.source), *self.names]
+        )
+
+    def _take(self, trainer: Trainer) -> dict[str, GradientNoise]:
         if self._source is not None and (reason := self._source.check(trainer)):
             self._reject(reason)
             return {}

@@ -1,39 +1,62 @@
-"""The interface between a monitor and what records training steps for it."""
+"""The interface between a monitor and the source of its gradients."""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
-from lightning.pytorch import Trainer
+from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
+from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
-from lightning_sgd._run._message import detail
 from lightning_sgd._tensors.samples import batch_size_of
 from lightning_sgd._tensors.shards import is_fsdp_unit, local_part
+from lightning_sgd.callbacks._monitoring.look_schedule import Sizes
+from lightning_sgd.callbacks._monitoring.messages import Trouble
 from lightning_sgd.functional.layers import plain_name
 from lightning_sgd.functional.noise.gradient_sample import flattened
+from lightning_sgd.functional.noise.noise_scale import GradientNoise
 
 _AFFINE = "weight", "bias"
 
 
-class Recorder(ABC):
+class NoiseEstimate(NamedTuple):
+    """The noise and the signal of the gradients at one measurement.
+
+    Attributes:
+        step: Optimizer steps that led to the weights.
+        noises: By parameter, and for all of them under ``""``.
+        batch_size: Samples of an optimizer step.
+        basis: Names of what was measured. Estimates are pooled only while these stay the same.
+    """
+
+    step: int
+    noises: dict[str, GradientNoise]
+    batch_size: int
+    basis: list[str]
+
+
+class FinishedStep(NamedTuple):
+    """The schedule's count at which the recording of a step began, and the seconds that it took."""
+
+    tick: int
+    seconds: float
+
+
+class Follower(ABC):
     """Follow the training steps, and keep a summary on the device until the monitor asks for it.
 
     Attributes:
-        is_settled: Whether the source of the gradients is known, which may take the first step.
-        obstacle: Why the steps of this run are no valid source, equal on all ranks; ``None`` if they are.
-        trouble: Why a measurement gave no result, if it did not.
+        waits_for_hooks: Whether :meth:`begin_batch` needs the module and the batch as the user's hooks leave them.
         stride: One step in so many is recorded, to fit the time budget.
+        num_steps: The steps so far; 0 if it does not follow each step.
         num_recorded: How many of them were recorded.
     """
 
-    is_settled = True
-    obstacle: str | None = None
-    trouble = "too few finite gradients were recorded"
+    waits_for_hooks = True
     stride, num_steps, num_recorded = 1, 0, 0
 
     @property
@@ -41,15 +64,7 @@ class Recorder(ABC):
         """Time spent in hooks on tensors and modules, which run outside of the methods of this class."""
         return 0.0
 
-    @abstractmethod
-    def describe(self) -> str:
-        """Name the source, for the start message."""
-
-    @abstractmethod
-    def has_sample(self, is_final: bool) -> bool:
-        """Return whether enough steps were recorded for a measurement, equal on all ranks."""
-
-    def begin_batch(self, trainer: Trainer, batch: Any) -> None:  # noqa: B027  # optional
+    def begin_batch(self, trainer: Trainer, batch: Any, batch_idx: int) -> None:  # noqa: B027  # optional
         """Prepare for the forward pass."""
 
     def before_backward(self, trainer: Trainer, loss: Tensor | None = None) -> None:  # noqa: B027  # optional
@@ -76,29 +91,94 @@ class Recorder(ABC):
         """Restore :meth:`state_dict`."""
 
 
-class Collected(Recorder):
-    """Leave the steps to the monitor's collector, which takes extra passes or serves an explicit source.
+class Recorder(Follower):
+    """A source of gradients for a monitor. The defaults are those of a source that records the training steps.
 
     Attributes:
-        reason: Why ``auto`` has chosen extra passes; ``None`` if the user has chosen the source.
+        takes_passes: Whether it runs the module on extra batches.
+        needs_steps: Whether the first measurement comes one interval after the start of training.
+        starts_measurements: Whether :meth:`finish_step` decides when to measure, instead of the schedule alone.
+        is_settled: Whether the source of the gradients is known, which may take the first step.
+        obstacle: Why the steps of this run are no valid source, equal on all ranks; ``None`` if they are.
+        reason: The obstacle of the source that this one has replaced.
+        trouble: What a measurement without a result means.
     """
 
-    def __init__(self, reason: str | None = None) -> None:
-        self.reason = reason
+    takes_passes = False
+    needs_steps = True
+    starts_measurements = False
+    is_settled = True
+    obstacle: str | None = None
+    reason: str | None = None
+    trouble = "too few finite gradients were recorded"
+    _last_trouble: Trouble | None = None
 
-    def describe(self) -> str:
-        """Return the reason, to follow the collector's description."""
-        return detail(f" (because {self.reason})") if self.reason else ""
+    @property
+    def collector(self) -> object | None:
+        """The collector whose state it may share with other monitors."""
+        return None
 
-    def has_sample(self, is_final: bool) -> bool:
-        """Return true: the collector makes one when it is asked."""
+    @property
+    def is_auto(self) -> bool:
+        """Whether ``source="auto"`` has chosen it."""
         return True
 
-    def state_dict(self) -> dict[str, Any]:
-        return {"rejection": self.reason} if self.reason else {}
+    @property
+    def last_trouble(self) -> Trouble | None:
+        """Why the last measurement gave no result; ``None`` if it gave one."""
+        return self._last_trouble
 
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        self.reason = state_dict.get("rejection")
+    @abstractmethod
+    def describe(self, trainer: Trainer) -> str:
+        """Name the source, for the start message."""
+
+    @abstractmethod
+    def has_sample(self, trainer: Trainer, is_final: bool) -> bool:
+        """Return whether there are enough gradients for a measurement, equal on all ranks."""
+
+    @abstractmethod
+    def remedy(self, can_take_passes: bool) -> str:
+        """Return what to change for a larger sample than the last one."""
+
+    def prepare(self, trainer: Trainer) -> None:
+        """Begin a ``fit``, or raise if its settings contradict the source."""
+
+    def why_idle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
+        """Return why it has no gradients, with a remedy; ``None`` if it has."""
+        return obstacle_in_module(pl_module)
+
+    def sizes(self, num_ranks: int) -> Sizes:
+        """Return how far a measurement can shrink."""
+        return Sizes()
+
+    def peak_bytes(self, trainer: Trainer, pl_module: LightningModule) -> int:
+        """Estimate the memory of a measurement; 0 if it is negligible."""
+        return 0
+
+    def keeps_batches(self, trainer: Trainer) -> bool:
+        """Return whether a measurement has to wait for batches of training."""
+        return False
+
+    def finish_step(self, trainer: Trainer) -> FinishedStep | None:
+        """Return the step that has ended, if a measurement should follow; see ``starts_measurements``."""
+        return None
+
+    def review(self, trainer: Trainer, pooled: GradientNoise, is_small: bool) -> bool:
+        """Return whether the pooled estimates of the noise agree with what the source assumes."""
+        return True
+
+    def note_measurement(self, step: int, has_result: bool) -> None:
+        """Take note of a measurement, for ``last_trouble``."""
+        self._last_trouble = None if has_result else Trouble(step, self.trouble)
+
+
+def obstacle_in_module(pl_module: LightningModule) -> str | None:
+    """Return why the module has no gradients yet; ``None`` if it has."""
+    if any(map(is_lazy, pl_module.parameters())):
+        return "lazy modules have no weights before the first batch; measurements begin after it"
+    if not any(param.requires_grad for param in pl_module.parameters()):
+        return "the module has no trainable parameters; unfreeze some with `requires_grad_()`"
+    return None
 
 
 def inverse_loss_scale(trainer: Trainer) -> Tensor | float:

@@ -1,0 +1,121 @@
+"""Follow the norm of each optimizer's gradient over the training steps."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from copy import deepcopy
+from dataclasses import asdict
+from functools import partial
+from typing import Any, TypeAlias
+
+import torch
+from lightning.pytorch import Trainer
+from torch import Tensor
+
+from lightning_sgd._tensors._rendezvous import reduce_step
+from lightning_sgd._tensors.distributed import gather
+from lightning_sgd._tensors.shards import is_sharded, slice_of
+from lightning_sgd.callbacks._monitoring.recorders.optimizer_reader import OptimizerReader
+from lightning_sgd.callbacks._monitoring.recorders.recorder import flat_gradient, trained_by
+from lightning_sgd.functional.noise.gradient_sample import flattened
+from lightning_sgd.functional.noise.spikes import NormHistory
+
+MAX_TENSORS = 64
+"""Squared norms on the device from which they are joined into one tensor."""
+
+_Squares: TypeAlias = dict[tuple[Any, ...], Tensor]
+"""This rank's parts of a squared norm, by the process groups across which each is sharded."""
+
+
+class GradientNorms(OptimizerReader[_Squares]):
+    """Keep the norms on the device until they are asked for.
+
+    They are those of the full gradient, and the largest over ranks where ranks differ.
+
+    Attributes:
+        histories: The norms of each optimizer, up to the last call of :meth:`update`.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.histories: dict[int, NormHistory] = {}
+        self._steps: list[list[int]] = []  # optimizer and step of each of the squared norms
+        self._squares: list[Tensor] = []
+        self._is_sliced = False
+
+    def update(self, trainer: Trainer) -> None:
+        """Add the steps since the last call to ``histories``; a collective."""
+        squares = gather(self._pending(trainer.strategy.root_device), trainer.world_size)
+        self._enter(squares.sum(0) if self._is_sliced else squares.amax(0))
+
+    def update_alone(self, trainer: Trainer) -> None:
+        """Update ``histories`` without a collective, unless this rank has only a slice of each norm."""
+        if not self._is_sliced:
+            self._enter(self._pending(trainer.strategy.root_device))
+
+    def state_dict(self) -> dict[str, Any]:
+        device = self._squares[-1].device if self._squares else torch.device("cpu")
+        return super().state_dict() | {
+            "steps": deepcopy(self._steps),
+            "squares": self._pending(device).cpu(),
+            "is_sliced": self._is_sliced,
+            "histories": {index: asdict(each) for index, each in self.histories.items()},
+        }
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        super().load_state_dict(state_dict)
+        self._steps = deepcopy(state_dict["steps"])
+        self._squares = [state_dict["squares"].clone()]
+        self._is_sliced = state_dict["is_sliced"]
+        histories = deepcopy(state_dict["histories"])
+        self.histories = {index: NormHistory(**each) for index, each in histories.items()}
+
+    def _enter(self, squares: Tensor) -> None:
+        for (index, step), norm in zip(self._steps, squares.sqrt().tolist(), strict=True):
+            self.histories.setdefault(index, NormHistory()).add(step, norm)
+        self._steps, self._squares = [], []
+
+    def _pending(self, device: torch.device) -> Tensor:
+        return torch.cat([each.to(device) for each in self._squares or [torch.empty(0)]])
+
+    @torch.no_grad()
+    def _read(self, trainer: Trainer, index: int, factor: Tensor | float) -> _Squares:
+        params = trained_by(trainer.optimizers[index])
+        self._is_sliced |= any(map(slice_of, params))
+        squares = squared_norm(params, trainer.strategy.root_device)
+        return {key: square * factor**2 for key, square in squares.items()}
+
+    def _add(self, trainer: Trainer, stepped: dict[int, tuple[_Squares, int]]) -> None:
+        """Sum the parts of each norm; the messages have a place for every optimizer, whichever have stepped."""
+        device = trainer.strategy.root_device
+        zeros = partial(torch.zeros, len(trainer.optimizers), device=device)
+        parts: _Squares = defaultdict(zeros)
+        for index, (squares, _) in stepped.items():
+            for groups, square in squares.items():
+                parts[groups][index] = square
+        reduce_step([(x, group) for groups, x in parts.items() for group in groups], self.stride)
+        total = sum(parts.values(), zeros())
+        self._steps += [[index, step] for index, (_, step) in stepped.items()]
+        self._squares += [total[index, None] for index in stepped]
+        if len(self._squares) > MAX_TENSORS:
+            self._squares = [self._pending(device)]
+
+
+def squared_norm(params: list[Any], device: torch.device) -> _Squares:
+    """Sum the squares of the gradients over the local shards."""
+    by_groups: dict[tuple[Any, ...], list[Tensor]] = defaultdict(list)
+    for param in params:
+        placements = enumerate(param.placements) if is_sharded(param) else ()
+        groups = [param.device_mesh.get_group(dim) for dim, x in placements if not x.is_replicate()]
+        flat = flat_gradient(param)
+        if flat is not None and flat.is_sparse:
+            flat = flattened(flat.coalesce().values())  # same norm, dense
+        by_groups[tuple(groups)] += [] if flat is None else [flat]
+    zero, squares = torch.zeros((), device=device), {}
+    for key, tensors in by_groups.items():
+        if tensors and all(x.is_cpu and x.itemsize >= 4 for x in tensors):
+            square = torch.stack([x @ x for x in tensors]).sum()  # several times as fast as a norm
+        else:
+            square = torch.nn.utils.get_total_norm(tensors or [zero]).float().square()
+        squares[key] = square.to(zero)
+    return squares
