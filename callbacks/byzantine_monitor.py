@@ -6,6 +6,7 @@ import math
 import socket
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
+from statistics import median_low
 from typing import Any, ClassVar, cast
 
 from lightning.pytorch import LightningModule, Trainer
@@ -32,6 +33,8 @@ from lightning_sgd.functional.robust.rejections import (
 
 ENOUGH_STEPS = 20
 """With fewer steps that show what became of each gradient, the end message clears no worker."""
+NEGLIGIBLE = 1e-6
+"""A norm of this fraction of the median counts as zero: under worker momentum, earlier gradients fade slowly."""
 
 ADVICE = "Check the data and hardware of the workers named."
 NOT_EXCLUDED = (
@@ -65,11 +68,11 @@ class ByzantineMonitor(Monitor):
 
     The closing message names workers that were rejected significantly more often than by chance, and far more often
     than the median worker. Whatever the rule rejects, it also names those whose gradients are often far from the
-    others, or opposed to them. For rules without weights, it names those significantly far from the aggregate.
+    others, opposed to them, or zero. For rules without weights, it names those significantly far from the aggregate.
 
     A rank that was rejected in ``alarm_share`` of the last ``horizon`` steps, and at least twice as often as the median
-    rank, is named once in a warning, with its host. So is one that is often far or opposed, which is checked every
-    ``horizon`` steps. Other strategies report nothing, and NaN is logged.
+    rank, is named once in a warning, with its host. So is one that is often far, opposed or zero, which is checked
+    every ``horizon`` steps. Other strategies report nothing, and NaN is logged.
 
     Cost: distances take one pass over the gradients per measurement, and an exchange of n numbers; the rest costs
     nothing. Training stays bitwise identical.
@@ -119,6 +122,7 @@ class ByzantineMonitor(Monitor):
         """Clear all counts."""
         self.tally = RejectionTally(self.horizon)
         self.deviations = {kind: RejectionTally(self.horizon) for kind in DEVIATIONS}
+        self._zeros = RejectionTally(self.horizon)
         self.named: list[int] = []
         self._last: list[float] = []
         self._seen: dict[int, int] = {}  # by optimizer, the last step that was counted
@@ -177,6 +181,7 @@ class ByzantineMonitor(Monitor):
                 self._last = by_rank([float(flag) for flag in flags], _num_units(trainer, report))
                 self.tally.add(self._last)
             self._count_deviations(trainer, report)
+            self._count_zeros(trainer, report)
             self._raise_alarm(trainer)
 
     def _count_deviations(self, trainer: Trainer, report: StepReport) -> None:
@@ -185,6 +190,33 @@ class ByzantineMonitor(Monitor):
             return
         for kind, flags in deviations(report.gram, report.norms, kept).items():
             self.deviations[kind].add(by_rank(flags, units))
+
+    def _count_zeros(self, trainer: Trainer, report: StepReport) -> None:
+        """Count gradients of zero beside others, which are neither far from those nor opposed to them."""
+        norms = {
+            w: x for w, x in enumerate(report.norms) if math.isfinite(x) and w not in report.absent
+        }
+        if any(norms.values()):
+            limit = NEGLIGIBLE * median_low(norms.values())
+            flags = [float(norms.get(w, math.inf) <= limit) for w in range(report.num_workers)]
+            self._zeros.add(by_rank(flags, _num_units(trainer, report)))
+
+    def _sending_zeros(self) -> dict[int, str]:
+        """Return the workers with mostly zeros, in the run or recently, unless all have many."""
+        zeros = self._zeros
+        if zeros.num_steps < ENOUGH_STEPS:
+            return {}
+        periods = {"recent steps": zeros.recent, f"{zeros.num_steps} steps": zeros.shares()}
+        return {
+            worker: f"sent a zero gradient in {_percent(share)} of {period}"
+            for period, shares in periods.items()
+            for worker, share in enumerate(shares)
+            if share >= max(0.5, 4 * min(shares))
+        }
+
+    def _has_mostly_zeros(self) -> bool:
+        """Return whether so many workers send zeros that the sound ones are those that stand out."""
+        return 2 * len(self._sending_zeros()) >= len(self._zeros.counts) > 0
 
     @property
     def _num_compared(self) -> int:
@@ -206,15 +238,18 @@ class ByzantineMonitor(Monitor):
             worker: f"was rejected in {_percent(self.tally.recent[worker])} of the last {self.horizon} steps"
             for worker in self.tally.suspects(self.alarm_share)
         }
-        found = deviating | rejections
+        zeros = {} if self._zeros.num_steps % self.horizon else self._sending_zeros()
+        found = deviating | rejections | zeros
+        if found and self._has_mostly_zeros():
+            found = zeros
         new = sorted(found.keys() - self.named)
         if new or (found and not self._early_warnings):  # a resumed run has named them before
-            action = ADVICE if rejections else _advice(trainer)
+            action = ADVICE if rejections or zeros else _advice(trainer)
             self._store_warnings(trainer, [self._name_faulty(found, action)])
         for worker in new:
             self.named.append(worker)
             advice = _advice(trainer)
-            if worker in rejections:
+            if worker in rejections or worker in zeros:
                 advice = "Check its data, its memory and its hardware."
             rank_zero_warn(f"{self._name(worker)} {found[worker]}. {advice}")
 
@@ -253,12 +288,16 @@ class ByzantineMonitor(Monitor):
     def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Return which workers stand out, and why."""
         tally, shares = self.tally, self.tally.shares()
-        if not (shares and _reports(trainer)):
+        zeros = self._sending_zeros()
+        if self._has_mostly_zeros():
+            return [self._name_faulty(zeros, ADVICE)]
+        if not ((shares or zeros) and _reports(trainer)):
             return [not_measured("no step showed whether a worker was rejected.")]
         said = {w: f"sent gradients that were {x}" for w, x in _faults(trainer).suspects().items()}
         for worker in tally.outliers():
             share = _percent(shares[worker])
             said[worker] = f"was rejected in {share} of steps ({tally.num_steps} steps measured)"
+        said |= zeros
         included = {w: text for w, text in self._deviating(trainer).items() if w not in said}
         for worker, nearer in ({} if said or included else tally.far_away()).items():
             included[worker] = (
@@ -321,6 +360,8 @@ class ByzantineMonitor(Monitor):
             del tally["num_measured"], tally["nearer"]
         state = {**super().state_dict(), "tally": tally, "named": list(self.named)}
         compared = {kind: asdict(each) for kind, each in self.deviations.items() if each.num_steps}
+        if self._zeros.num_steps:
+            state["zeros"] = asdict(self._zeros)
         return state | ({"deviations": compared} if compared else {})
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -328,6 +369,7 @@ class ByzantineMonitor(Monitor):
         super().load_state_dict(state_dict)
         self.tally = RejectionTally(**state_dict["tally"])
         self.named, saved = list(state_dict["named"]), state_dict.get("deviations", {})
+        self._zeros = RejectionTally(**state_dict.get("zeros", {"horizon": self.horizon}))
         for kind in DEVIATIONS:
             self.deviations[kind] = RejectionTally(**saved.get(kind, {"horizon": self.horizon}))
 

@@ -24,6 +24,7 @@ from lightning_sgd.callbacks._monitoring.messages import not_measured
 from lightning_sgd.callbacks._monitoring.recorders._example_source import ASSUMPTION, Examples
 from lightning_sgd.callbacks._monitoring.recorders.noise_recorder import NoiseRecorder
 from lightning_sgd.callbacks._monitoring.step_monitor import FREE_SECONDS, Source, StepMonitor
+from lightning_sgd.callbacks._monitoring.zero_gradients import ZeroStreak, has_nonzero_gradient
 from lightning_sgd.functional.noise.noise_scale import (
     GradientNoise,
     NoiseScale,
@@ -140,6 +141,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
     _pools_passes = True
     _recorder: NoiseRecorder | Collected
     _rule: _Rule = None
+    _has_gradient = False  # whether a measurement of zero has missed an entry of `grad`
 
     def __init__(
         self,
@@ -213,6 +215,9 @@ class CriticalBatchSizeMonitor(StepMonitor):
         self.batch_of_step = estimate.batch_size
         self._advance_window(step, estimate.basis)
         values = self._record(step, estimate.noises)
+        # The coordinates that were recorded may miss a very sparse gradient.
+        is_zero = estimate.noises[""].trace == estimate.noises[""].gradient_sq == 0
+        self._has_gradient = is_zero and has_nonzero_gradient(pl_module)
         # Not in the first steps of training, where the noise scale is small but soon grows.
         is_late = step >= NUM_REVIEWED and len(self._looks[""]) >= 3 and not self._is_final
         is_small = is_late and self._scale_of("").high < estimate.batch_size
@@ -228,6 +233,8 @@ class CriticalBatchSizeMonitor(StepMonitor):
 
     def _interpret_history(self) -> list[Finding]:
         """Return the batch size that follows from the noise scale."""
+        if (streak := self._zero_streak()).is_lasting(is_final=True):
+            return [streak.finding()]
         if (scale := self.noise_scale) is None:  # its source was rejected, and no other followed
             return [
                 not_measured("no valid noise scale.", action="Use `accumulate_grad_batches=2`.")
@@ -290,6 +297,20 @@ class CriticalBatchSizeMonitor(StepMonitor):
         self.history = TimeSeries.from_state(state_dict)
         self._trainable = list(state_dict.get("trainable", ()))
         self.batch_of_step = state_dict["batch_of_step"]
+
+    def _zero_streak(self) -> ZeroStreak:
+        streak = ZeroStreak()
+        if self.times and not self._has_gradient:
+            series = self.times, self.values["noise_trace"], self.values["gradient_sq"]
+            for step, trace, gradient_sq in zip(*series, strict=True):
+                streak.add(step, is_zero=trace == gradient_sq == 0)
+        return streak
+
+    def _find_warnings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+        is_zero = bool(self.times) and self.values["noise_trace"][-1] == 0
+        if is_zero and (streak := self._zero_streak()).is_lasting(is_final=False):
+            return [streak.finding()]
+        return super()._find_warnings(trainer, pl_module)
 
     def _agreed_progress(self, trainer: Trainer) -> tuple[float, float]:
         """Add the training time that would pay for a few seconds, so that a fast model gets all its points."""
@@ -372,7 +393,7 @@ def judge_batch_size(scale: NoiseScale, batch_size: int, rule: _Rule, found: str
         'Batch size 128 would take about 0.39 times the steps, at 2 times the learning rate.'
     """
     if (advised := _advised(scale, batch_size)) is None:
-        return _inconclusive(f"too uncertain to recommend a batch size: {found}.")
+        return _judge_one_side(scale, batch_size, found)
     other, critical = advised
     if other == batch_size:
         summary = f"the batch size of {batch_size} is fine: {found}."
@@ -405,6 +426,27 @@ def judge_batch_size(scale: NoiseScale, batch_size: int, rule: _Rule, found: str
         details=details,
         values={"advised_batch_size": other, "steps_factor": steps, "lr_factor": lr_factor},
     )
+
+
+def _judge_one_side(scale: NoiseScale, batch_size: int, found: str) -> Finding:
+    """Return what one end of a wide interval rules out."""
+    if batch_size <= 2 * scale.low:  # the tolerance within which no larger batch is advised either
+        saved = 1 - steps_ratio(scale.low, batch_size, batch_size / 2) / 2
+        return Finding(
+            severity="info",
+            code="batch_size_not_too_large",
+            summary=f"the batch size of {batch_size} is not too large: {found}.",
+            details=f"Half of it would save at most {saved:.0%} of the samples. {_MEANING}",
+        )
+    if batch_size >= (critical := _MARGIN * scale.high) > 0:
+        saved = 1 - steps_ratio(critical, batch_size, 2 * batch_size)
+        return Finding(
+            severity="info",
+            code="batch_size_not_too_small",
+            summary=f"the batch size of {batch_size} is not too small: {found}.",
+            details=f"Twice as much would save at most {saved:.0%} of the steps. {_MEANING}",
+        )
+    return _inconclusive(f"too uncertain to recommend a batch size: {found}.")
 
 
 def _inconclusive(summary: str, details: str = "") -> Finding:

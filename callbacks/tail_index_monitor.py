@@ -45,6 +45,10 @@ CURVES = {
 """By quantity: its label, colour and line in the figure."""
 NEARLY_GAUSSIAN = 1.8
 """Tails count as heavy below this index."""
+MODERATE = 1.5
+"""Tails are at most moderately heavy from this index on."""
+MAX_PENDING = 512
+"""Gradient norms that may wait on the device for a measurement."""
 MAX_INDEX = 3.0
 """A larger estimate is no tail index: noise in few coordinates can give any number."""
 MANY_ZEROS = 0.1
@@ -86,10 +90,11 @@ class TailIndexMonitor(StepMonitor):
     The attribute ``verdict`` classifies only the stability profile, which a figure shows: as ``stable``, even if α is
     nearly 2, as ``finite variance`` or as ``undecided``.
 
-    By default it also follows the gradient norm before clipping. The closing message lists its spikes, names a
-    value for ``gradient_clip_val``, says if most steps were clipped, and gives the step of a divergence.
+    With every source, it also follows the gradient norm before clipping. The closing message lists its spikes, names a
+    value for ``gradient_clip_val``, says if most steps were clipped, and gives the step since which gradients have been
+    zero or not finite. An epoch's short last batch is named if it spikes, and is left out of the index.
 
-    Cost: by default, one read of the gradient per step, or fewer to fit ``max_overhead``. Extra passes take up to
+    Cost: one read of the gradient per step, or fewer to fit ``max_overhead``. Extra passes take up to
     ``num_batches`` forward and backward passes per measurement, split over the ranks; to fit ``max_overhead``, a
     measurement shrinks to as few as 4 gradients, and the final one to 16. Training stays bitwise identical.
 
@@ -170,7 +175,7 @@ class TailIndexMonitor(StepMonitor):
 
     @property
     def gradient_norms(self) -> dict[int, NormHistory]:
-        """By index of the optimizer, the ``spikes`` and the ``clip_value``; empty unless the steps are followed."""
+        """By index of the optimizer, the ``spikes`` and the ``clip_value``."""
         return self._norms.histories
 
     def make_recorder(self) -> GradientWindow:
@@ -186,8 +191,7 @@ class TailIndexMonitor(StepMonitor):
 
     def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Collect gradients, and estimate the tail index of their noise."""
-        if self._recorder.is_successive:
-            self._norms.update(trainer)
+        self._norms.update(trainer)
         found = self._analyze(self._recorder.sample(trainer, self._is_final))
         if self._recorder.is_successive:  # only rank 0 has the sample
             found = json.loads(gather_texts(trainer, json.dumps(found))[0])
@@ -203,29 +207,81 @@ class TailIndexMonitor(StepMonitor):
             values["coordinate_error"] = math.nan
         return {f"tail_index/{name}": value for name, value in values.items()}
 
+    def on_train_batch_end(
+        self, trainer: Trainer, pl_module: LightningModule, *args: Any, **kwargs: Any
+    ) -> None:
+        """Measure if it is due, and read the norms if measurements are rare."""
+        super().on_train_batch_end(trainer, pl_module, *args, **kwargs)
+        if self._norms.num_pending >= MAX_PENDING:
+            self._norms.update(trainer)
+            self._pace(trainer)
+            self._warn_of_findings(trainer, pl_module)
+
+    def _conclude(self, trainer: Trainer, pl_module: LightningModule) -> tuple[list[Finding], str]:
+        """Include the steps since the last measurement."""
+        if self._norms.num_pending:
+            self._norms.update(trainer)
+        findings, files = super()._conclude(trainer, pl_module)
+        return self._with_norms(findings, trainer), files
+
     def _describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Name the source."""
         return "tail index from " + super()._describe_sample(trainer, pl_module)
 
     def _interpret_history(self) -> list[Finding]:
         """Return how heavy the tails are, and what each optimizer's norms say about clipping."""
+        findings = self._judge_norms()
+        if self._has_stalled(is_final=True):  # zeros have no tails
+            return findings
         tails = self._judge_tails()
-        findings = []
-        precautions = []
-        for index, norms in sorted(self.gradient_norms.items()):
-            of = f" of optimizer {index}" if len(self.gradient_norms) > 1 else ""
-            if finding := self._clipping.judge(norms, index, of):
-                findings.append(finding)
-            elif precaution := self._clipping.precaution(norms, of):
-                precautions.append(precaution)
         if tails.code == "heavy_tails" and self._clipping.is_possible:
-            if not (findings or precautions):
+            judged = {each.values["optimizer"] for each in findings}
+            precautions = [
+                self._clipping.precaution(norms, self._of(index))
+                for index, norms in sorted(self.gradient_norms.items())
+                if index not in judged
+            ]
+            if not (findings or any(precautions)):
                 precautions = ["If the loss spikes, set `gradient_clip_val`."]
             for precaution in dict.fromkeys(precautions):
                 tails = with_advice(tails, precaution)
         if self._norms.num_recorded < self._norms.num_steps:
             tails = with_details(tails, "Some steps were not read; `max_overhead=None` reads all.")
         return [tails, *findings]
+
+    def _judge_norms(self) -> list[Finding]:
+        findings = []
+        for index, norms in sorted(self.gradient_norms.items()):
+            if index in self._norms.zeros and self._norms.zeros[index].is_lasting(is_final=True):
+                findings.append(self._zero_finding(index))
+            findings += self._clipping.judge(
+                norms, self._norms.short_batches, index, self._of(index)
+            )
+        return findings
+
+    def _with_norms(self, findings: list[Finding], trainer: Trainer) -> list[Finding]:
+        """Add the warnings of the norms to the findings of a run without a tail index."""
+        if self.times or any(each.code == "diverged" for each in findings):
+            return findings
+        self._clipping = Clipping.of(trainer)
+        return findings + [each for each in self._judge_norms() if each.severity == "warning"]
+
+    def _of(self, index: int) -> str:
+        return f" of optimizer {index}" if len(self.gradient_norms) > 1 else ""
+
+    def _has_stalled(self, *, is_final: bool) -> bool:
+        """Return whether the gradients of all optimizers stay zero; a discriminator alone may start late."""
+        streaks = self._norms.zeros.values()
+        return bool(streaks) and all(each.is_lasting(is_final=is_final) for each in streaks)
+
+    def _zero_finding(self, index: int) -> Finding:
+        streaks = self._norms.zeros
+        return streaks[index].finding(self._of(index), spacing=len(streaks), optimizer=index)
+
+    def _find_warnings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+        if self._has_stalled(is_final=False):
+            return [self._zero_finding(min(self._norms.zeros))]
+        return super()._find_warnings(trainer, pl_module)
 
     def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Return what was found, given how the run clips."""
@@ -243,7 +299,7 @@ class TailIndexMonitor(StepMonitor):
     def _interpret_so_far(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Include the steps since the last measurement, which lead up to the exception."""
         self._norms.update_alone(trainer)
-        return super()._interpret_so_far(trainer, pl_module)
+        return self._with_norms(super()._interpret_so_far(trainer, pl_module), trainer)
 
     def _judge_tails(self) -> Finding:
         last = self.history.latest()
@@ -278,6 +334,9 @@ class TailIndexMonitor(StepMonitor):
                 else "heavier tails than a Gaussian"
             )
             return f"gradient noise has {kind}", "heavy_tails"
+        if alpha - 2 * error >= MODERATE:
+            kind = "slightly heavy tails" if is_below_two else "at most moderately heavy tails"
+            return f"gradient noise has {kind}", "moderate_tails"
         if 0 < alpha < NEARLY_GAUSSIAN:
             return "gradient noise may have heavy tails", "tails_inconclusive"
         return "the tail index is inconclusive", "tails_inconclusive"
@@ -295,8 +354,9 @@ class TailIndexMonitor(StepMonitor):
     def state_dict(self) -> dict[str, Any]:
         """Return the results, and the state of the schedule."""
         state = super().state_dict()
-        if "recorder" in state:
-            state["recorder"] |= self._norms.state_dict()
+        # Releases have kept the norms with the window.
+        key = "recorder" if "recorder" in state else "norms"
+        state[key] = state.get(key, {}) | self._norms.state_dict()
         return {
             **state,
             **self.history.state_dict(),
@@ -308,14 +368,14 @@ class TailIndexMonitor(StepMonitor):
         """Restore :meth:`state_dict`."""
         super().load_state_dict(state_dict)
         self._norms = GradientNorms()
-        if self.recorder is not None:
-            self._norms.load_state_dict(state_dict["recorder"])
+        if norms := state_dict.get("recorder") or state_dict.get("norms"):
+            self._norms.load_state_dict(norms)
         self.history = TimeSeries.from_state(state_dict)
         self.profiles = {name: list(profile) for name, profile in state_dict["profiles"].items()}
         self.verdict = state_dict["verdict"]
 
     def _followers(self) -> list[Follower]:
-        return [self._recorder, self._norms] if self._recorder.is_successive else [self._recorder]
+        return [self._recorder] if self._unsupported else [self._recorder, self._norms]
 
     def _analyze(self, sample: GradientSample | None) -> dict[str, Any]:
         """Return the indices of a sample as plain data, which can be sent to other ranks."""
@@ -398,7 +458,8 @@ def draw_tail_index(
         right.plot([2**j for j in range(len(profile))], profile, line, color=color, label=name)
     left.set(xlabel="optimizer step", ylabel="tail index α", ylim=(0, 3))
     right.set(xlabel="samples per sum", title="final stability profile")
-    if any(profiles.values()):  # an empty logarithmic axis cannot be drawn
+    # An empty logarithmic axis cannot be drawn.
+    if any(math.isfinite(each) for profile in profiles.values() for each in profile):
         right.set(xscale="log")
         label_plainly(right.xaxis)
     for axes in (left, right):

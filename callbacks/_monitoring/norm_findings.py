@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Collection, Mapping
 from dataclasses import replace
+from statistics import median
 from typing import NamedTuple
 
 from lightning.pytorch import Trainer
@@ -10,11 +13,13 @@ from torch.optim import SGD, Adam, AdamW
 
 from lightning_sgd._lightning.namespaces import is_overridden
 from lightning_sgd._run.finding import Finding, diverged, sentences
-from lightning_sgd.callbacks._monitoring.recorders.optimizer_reader import gives_votes
-from lightning_sgd.functional.noise.spikes import NormHistory
+from lightning_sgd.callbacks._monitoring.recorders.optimizer_reader import ShortBatch, gives_votes
+from lightning_sgd.functional.noise.spikes import SPARED, NormHistory
 
 NOTICEABLE, NEARLY_ALL = 0.1, 0.8
 """Fractions of clipped steps: a threshold that slows SGD, and one that sets the length of its steps."""
+SEVERE = 16.0
+"""A spike of this many times the usual norm gets a warning. Healthy transformers have reached 14."""
 
 
 class Clipping(NamedTuple):
@@ -39,32 +44,64 @@ class Clipping(NamedTuple):
         threshold = trainer.gradient_clip_val if by_norm else None
         return cls(threshold, kinds, not gives_votes(trainer), module.automatic_optimization)
 
-    def judge(self, norms: NormHistory, index: int, of: str) -> Finding | None:
-        """Return that an optimizer's steps were nearly all clipped, or else its spikes, if it had any.
+    def judge(
+        self, norms: NormHistory, short_batches: Mapping[int, ShortBatch], index: int, of: str
+    ) -> list[Finding]:
+        """Return the spikes of short batches, and then that nearly all steps were clipped, or the other spikes.
 
         ``of`` are the words that name the optimizer, if there are several.
         """
-        if (value := norms.clip_value) is None:
-            return None
-        large = _with_large_spikes(norms, value)
-        details = f"The gradient norm{of} {describe_spikes(large)}"
-        if num_small := norms.num_spikes - large.num_spikes:
-            details += f" (small ones left out: {num_small})"
-        finding = self._judge_threshold(large, value, index, of)
-        finding = finding or self._judge_spikes(large, value, of)
-        if finding is None:
-            return None
-        values = {**finding.values, "optimizer": index, "gradient_clip_val": value}
-        return replace(finding, details=sentences(f"{details}.", finding.details), values=values)
+        # A sample weighs as much more in a short batch as the batch is smaller, which bounds what that explains.
+        short = {
+            step: batch
+            for step, batch in short_batches.items()
+            if norms.spikes.get(step, math.inf) <= 2 * batch.full_size / batch.size
+        }
+        found = [self._judge_short_batches(norms, short, of)] if short else []
+        if finding := self._judge_others(_without_spikes(norms, short), index, of):
+            found.append(finding)
+        return [replace(each, values={**each.values, "optimizer": index}) for each in found]
 
     def precaution(self, norms: NormHistory, of: str) -> str:
         """Return the threshold for an optimizer with heavy tails and no spikes; empty if none can be given."""
         if (value := norms.clip_value) is None or not self.is_possible:
             return ""
-        if self._is_enough(value):
-            return f"Keep `gradient_clip_val={self.threshold:g}`."
-        setting = self._setting(_with_large_spikes(norms, value), value)
-        return f"If the loss{of} spikes, set {setting}."
+        return self._suggest(_sparing(norms, value), of)
+
+    def _judge_short_batches(
+        self, norms: NormHistory, short: Mapping[int, ShortBatch], of: str
+    ) -> Finding:
+        worst = max(short, key=norms.spikes.__getitem__)
+        size, full_size = short[worst]
+        times = "once" if len(short) == 1 else f"{len(short)} times"
+        batch = f"the last batch of an epoch, which has {size} of {full_size} samples"
+        others = norms.spikes.keys() - short.keys()
+        described = describe_spikes(_without_spikes(norms, others))
+        is_clipped = self._is_enough(norms.clip_value or 0.0)
+        return Finding(
+            severity="info" if is_clipped or len(short) == 1 else "warning",
+            code="short_last_batch",
+            summary=f"the gradient norm{of} spiked {times} on {batch}.",
+            action="Set `drop_last=True` in the training `DataLoader`.",
+            details=f"It {described}.",
+            values={"step": worst, "num_spikes": len(short), "batch_size": size},
+        )
+
+    def _judge_others(self, norms: NormHistory, index: int, of: str) -> Finding | None:
+        if (value := norms.clip_value) is None:
+            return None
+        large = norms.with_spikes_above(1.5 * value)
+        details = f"The gradient norm{of} {describe_spikes(large)}"
+        if num_small := norms.num_spikes - large.num_spikes:
+            details += f" (small ones left out: {num_small})"
+        if not _has_severe_spike(large):
+            value = _sparing(norms, value)
+        finding = self._judge_threshold(large, value, index, of)
+        finding = finding or self._judge_spikes(large, value, of)
+        if finding is None:
+            return None
+        values = {**finding.values, "gradient_clip_val": value}
+        return replace(finding, details=sentences(f"{details}.", finding.details), values=values)
 
     def _judge_threshold(
         self, norms: NormHistory, value: float, index: int, of: str
@@ -104,27 +141,29 @@ class Clipping(NamedTuple):
             summary=f"the gradient norm{of} spiked {count} at step {worst}.",
             values={"step": worst, "num_spikes": norms.num_spikes, "clipped_fraction": fraction},
         )
-        if self._is_enough(value):
-            return replace(finding, action=f"Keep `gradient_clip_val={self.threshold:g}`.")
         if not self.is_possible:
             return finding
+        if self._is_enough(value) or not _has_severe_spike(norms):
+            return replace(finding, action=self._suggest(value, of))
+        cost = f" ({fraction:.0%} of steps exceed it)" if fraction > NOTICEABLE else ""
         return replace(
             finding,
             severity="warning",
-            action=f"Set {self._setting(norms, value)}.",
+            action=f"Set {self._setting(value)}{cost}.",
             details=f"A threshold of {value:g} clips about {fraction:.0%} of the other steps.",
         )
 
     def _is_enough(self, value: float) -> bool:
         return bool(self.threshold and self.threshold <= value)
 
-    def _setting(self, norms: NormHistory, value: float) -> str:
-        setting = f"`gradient_clip_val={value:g}`"
-        if not self.is_automatic:
-            setting += " in `self.clip_gradients`"
-        if (fraction := norms.clipping(value)[0]) > NOTICEABLE:
-            setting += f" ({fraction:.0%} of steps exceed it)"
-        return setting
+    def _suggest(self, value: float, of: str) -> str:
+        if self._is_enough(value):
+            return f"Keep `gradient_clip_val={self.threshold:g}`."
+        return f"If the loss{of} spikes, set {self._setting(value)}."
+
+    def _setting(self, value: float) -> str:
+        where = "" if self.is_automatic else " in `self.clip_gradients`"
+        return f"`gradient_clip_val={value:g}`{where}"
 
 
 def describe_spikes(norms: NormHistory) -> str:
@@ -158,5 +197,25 @@ def divergence_finding(norms: NormHistory, num_optimizers: int) -> Finding:
     return diverged(f"{said}. It had not grown before.", action=advice, step=step, has_grown=False)
 
 
-def _with_large_spikes(norms: NormHistory, clip_value: float) -> NormHistory:
-    return norms.with_spikes_above(1.5 * clip_value)
+def _has_severe_spike(norms: NormHistory) -> bool:
+    """Return whether a spike far exceeds the norms before it and the later ones, which rise as a plateau ends."""
+    later = min(norms.quantile(0.5), 2 ** median(norms.recent))
+    return any(
+        ratio >= SEVERE and norms.peaks.get(step, math.inf) >= SEVERE * later
+        for step, ratio in norms.spikes.items()
+    )
+
+
+def _sparing(norms: NormHistory, value: float) -> float:
+    """Return the threshold, or the 95th percentile if it would slow training."""
+    if norms.clipping(value)[0] <= NOTICEABLE:
+        return value
+    return float(f"{norms.quantile(SPARED):.2g}")
+
+
+def _without_spikes(norms: NormHistory, steps: Collection[int]) -> NormHistory:
+    spikes = {step: ratio for step, ratio in norms.spikes.items() if step not in steps}
+    peaks = {step: peak for step, peak in norms.peaks.items() if step not in steps}
+    # Spikes that are no longer kept are too small to tell whose they were.
+    num_spikes = len(spikes) if steps else norms.num_spikes
+    return replace(norms, spikes=spikes, peaks=peaks, num_spikes=num_spikes)

@@ -37,6 +37,10 @@ _OWN_MEANS = (
 )
 _MAX_LEFT_OUT = 0.5
 """Largest fraction of the loss without which scores are still given, with a warning."""
+_NEGLIGIBLE = 0.01
+"""Fraction of the loss that the scores may leave out without a warning."""
+OTHER_CLASSES = -2
+"""In place of a label: the loss is over classes, but not over one per sample, as for tokens or soft labels."""
 
 
 class Visits(NamedTuple):
@@ -87,7 +91,7 @@ class LossCapture:
         visits: By number of the batch, what was captured since the owner last emptied it.
         corrections: Likewise, the corrections of all losses before a batch, as in ``LossFactors``.
         problem: Why a batch could not be scored, with a remedy; empty if all were.
-        left_out: What the scores leave out, if anything.
+        left_out: What the scores leave out, unless that is negligible.
         assumed_order: Whether the rows of a batch could not be traced through ``collate_fn``.
     """
 
@@ -131,8 +135,12 @@ class LossCapture:
             return
         losses = found.scores
         labels, predictions = found.classified or (None, None)
-        if labels is None or predictions is None:
-            labels = predictions = torch.full_like(losses, -1, dtype=torch.int64)
+        if predictions is None:
+            predictions = torch.full_like(losses, -1, dtype=torch.int64)
+        if labels is None:
+            labels = (
+                torch.full_like(predictions, OTHER_CLASSES) if found.has_classes else predictions
+            )
         visits = Visits(indices, losses, labels, predictions, found.contributions)
         self.visits[self._trainer.fit_loop.total_batch_idx] = visits
 
@@ -200,7 +208,7 @@ class LossCapture:
             )
         elif found.problem and (found.scores is None or found.fraction > _MAX_LEFT_OUT):
             found.scores, self.problem = None, f"its loss {found.problem.value}"
-        elif found.problem and not self.left_out:
+        elif found.problem and found.fraction >= _NEGLIGIBLE and not self.left_out:
             self.left_out = f"{found.fraction:.1%} of the loss"
             warn_at_user_line(
                 f"HardSampleMonitor's scores leave out {self.left_out}, because a term {found.problem.value}."

@@ -106,7 +106,7 @@ def _judge_ranking(trainer: Trainer, table: SampleTable) -> list[Finding]:
         values=samples.values,
     )
     hard = hard_classes(table.scores, table.labels)
-    if group_stands_out(table.scores, table.labels, hard):
+    if group_stands_out(table.ranking_scores, table.labels, hard):
         unlabeled = ", as a rare class would too" if table.labels.max() < 0 else ""
         summary = f"some labels may be wrong: a group of samples stands out{unlabeled}."
         hardest = replace(hardest, severity="warning", code="wrong_labels", summary=summary)
@@ -125,8 +125,11 @@ def _judge_ranking(trainer: Trainer, table: SampleTable) -> list[Finding]:
 
 def _describe_losses(table: SampleTable) -> str:
     scores = table.scores
-    highest = scores[table.ranking(1)[0]]
-    return f"Mean losses are up to {highest:.3g} against {scores.nanmean():.3g} on average."
+    highest = scores[table.counts > 0].max()
+    said = f"Mean losses are up to {highest:.3g} against {scores.nanmean():.3g} on average."
+    if table.is_relative:
+        said += " The ranking is by the loss relative to its running mean."
+    return said
 
 
 def _is_short(table: SampleTable) -> bool:

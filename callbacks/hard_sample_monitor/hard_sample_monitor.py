@@ -31,6 +31,7 @@ from lightning_sgd.callbacks.hard_sample_monitor.findings import (
 from lightning_sgd.callbacks.hard_sample_monitor.outputs import publish
 from lightning_sgd.callbacks.hard_sample_monitor.table import SampleTable, exchange
 from lightning_sgd.callbacks.priority_sampling import PrioritySampling
+from lightning_sgd.functional.sampling._relative_losses import RunningLoss
 
 EXCHANGE_EVERY = 256
 """Most batches whose losses stay on the device."""
@@ -46,20 +47,24 @@ class HardSampleMonitor(Monitor):
     is bitwise identical, except that a compiled loss gets a graph break. The closing message names the samples to
     inspect, first those whose loss is not finite. It says if a class is hard as a whole, or the run too short to tell.
 
-    :attr:`scores` has one score per index of the training data set. At the end, ``hard_samples.csv`` in the run's
-    folder lists all samples, hardest first, ``hard_samples.pt`` holds the same as tensors, and ``lightning-sgd
-    report`` shows the 32 hardest with their image or text, label and prediction. The training data must come from one
-    ``DataLoader`` over a map-style data set, with any sampler; otherwise the monitor warns and stays idle.
+    :attr:`scores` has the mean loss for each index of the training data set, and :attr:`ranking_scores` what the
+    samples are ranked by. These are equal for a loss over classes. Any other loss may fall by orders of magnitude, so
+    it is taken relative to its running mean over about 256 samples.
 
-    Every rank keeps 16 bytes per sample on the host, up to 48 for a loss of several sums, and so does a checkpoint.
-    Ranks exchange their losses every 256 batches, and at each measurement, epoch and checkpoint.
+    At the end, ``hard_samples.csv`` in the run's folder lists all samples, hardest first, ``hard_samples.pt`` holds the
+    same as tensors, and ``lightning-sgd report`` shows the 32 hardest with their image or text, label and prediction.
+    The training data must come from one ``DataLoader`` over a map-style data set, with any sampler; otherwise the
+    monitor warns and stays idle.
+
+    Every rank keeps 16 or 20 bytes per sample on the host, up to 52 for a loss of several sums, and so does a
+    checkpoint. Ranks exchange their losses every 256 batches, and at each measurement, epoch and checkpoint.
 
     =========================== ==========================================
     key                         meaning
     =========================== ==========================================
     ``hard_samples/scored``     fraction of the samples that have a score
-    ``hard_samples/mean_score`` mean of these scores
-    ``hard_samples/max_score``  score of the hardest sample
+    ``hard_samples/mean_score`` mean of their mean losses
+    ``hard_samples/max_score``  largest mean loss of a sample
     =========================== ==========================================
 
     Args:
@@ -75,7 +80,7 @@ class HardSampleMonitor(Monitor):
         >>> from lightning.pytorch import Trainer
         >>> monitor = HardSampleMonitor()
         >>> trainer = Trainer(callbacks=[monitor], logger=False)
-        >>> monitor.scores  # after `fit`, `monitor.scores.nan_to_num().topk(100).indices` are the suspects
+        >>> monitor.ranking_scores  # after `fit`, its `nan_to_num().topk(100).indices` are the suspects
         tensor([])
     """
 
@@ -113,6 +118,12 @@ class HardSampleMonitor(Monitor):
         """The mean loss of each sample, of shape ``(len(dataset),)``, as of the last exchange; NaN if it has none."""
         self.fetch_results()
         return self._table.scores
+
+    @property
+    def ranking_scores(self) -> Tensor:
+        """What the samples are ranked by: :attr:`scores` for a loss over classes, and else the mean relative loss."""
+        self.fetch_results()
+        return self._table.ranking_scores
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Begin to observe, before Lightning first iterates over the training data."""
@@ -280,7 +291,9 @@ class HardSampleMonitor(Monitor):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore the scores."""
         super().load_state_dict(state_dict)
-        self._table = SampleTable(**map_leaves(_copy_to_host, state_dict["table"]))
+        table = dict(map_leaves(_copy_to_host, state_dict["table"]))
+        table["running"] = RunningLoss(**table.get("running", {}))
+        self._table = SampleTable(**table)
         self._table.failures = dict(self._table.failures)
         self._loss_history = state_dict.get("loss_history", {})
 

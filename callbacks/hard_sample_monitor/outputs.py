@@ -101,6 +101,8 @@ def _write_scores(
         "prediction": table.predictions,
         "original_index": origins.indices,
     }
+    if table.is_relative:
+        columns["ranking_score"] = table.ranking_scores
     files.makedirs(folder, exist_ok=True)
     with files.open(f"{stem}.csv", "wb") as file:
         file.write(f"index,{','.join(columns)}{',path' if origins.files else ''}\n".encode())
@@ -127,11 +129,14 @@ def _send_scores(folder: str, stem: str, tracker: Tracker) -> None:
 
 def _lines(*columns: NDArray[Any]) -> bytes:
     """Format rows, with empty cells for a score without a visit and for a class or an index of -1."""
-    index, scores, visits, labels, predictions, original = columns
-    score_cells = _csv_rows.floats(np.where(visits > 0, scores, 1)) * (visits > 0)
+    index, scores, visits, labels, predictions, original, *relative = columns
+    score_cells, *relative_cells = (
+        _csv_rows.floats(np.where(visits > 0, each, 1)) * (visits > 0)
+        for each in (scores, *relative)
+    )
     optional = (_csv_rows.integers(each) * (each >= 0) for each in (labels, predictions, original))
     first, counts = map(_csv_rows.integers, (index, visits))
-    return _csv_rows.lines([first, score_cells, counts, *optional])
+    return _csv_rows.lines([first, score_cells, counts, *optional, *relative_cells])
 
 
 def _cell(entry: Any) -> bytes:

@@ -1,4 +1,4 @@
-"""The mean loss of every sample, equal on all ranks."""
+"""The mean loss of every sample and its relative loss, equal on all ranks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from torch import Tensor
 from lightning_sgd._capture.batch_rows import UNKNOWN
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd._tensors.distributed import gather, reduce_max
-from lightning_sgd.callbacks.hard_sample_monitor.capture import Visits
+from lightning_sgd.callbacks.hard_sample_monitor.capture import OTHER_CLASSES, Visits
+from lightning_sgd.functional.sampling._relative_losses import RunningLoss
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -28,7 +29,7 @@ _CORRECTION = -2
 
 @dataclass(slots=True)
 class SampleTable:
-    """16 bytes per sample, on the host.
+    """16 bytes per sample on the host, and 4 more for a loss without classes.
 
     Attributes:
         sums: Of each sample's finite losses.
@@ -40,6 +41,10 @@ class SampleTable:
         contributions: Of each term to ``sums``, 4 bytes more per term, while a later batch may correct only some terms.
         failures: By index, the first batch with a loss that is not finite, for the 1,024 earliest such samples.
         last_sound: The last batch in which not all losses failed.
+        has_classes: Whether a loss was over classes. Relative losses weight late epochs more, in which a classifier
+            memorizes wrong labels, so they are kept only otherwise.
+        relative_sums: Of each sample's losses relative to ``running``; empty before the first, and with classes.
+        running: Of the losses of all samples, in the order of training.
     """
 
     sums: Tensor
@@ -51,6 +56,9 @@ class SampleTable:
     contributions: Tensor = field(default_factory=lambda: torch.zeros(0, 0, device="cpu"))
     failures: dict[int, int] = field(default_factory=dict)
     last_sound: int = -1
+    has_classes: bool = False
+    relative_sums: Tensor = field(default_factory=lambda: torch.zeros(0, device="cpu"))
+    running: RunningLoss = field(default_factory=RunningLoss)
 
     @classmethod
     def empty(cls, size: int) -> SampleTable:
@@ -66,6 +74,16 @@ class SampleTable:
     def scores(self) -> Tensor:
         """The mean losses; NaN for samples without one."""
         return self.sums / self.counts
+
+    @property
+    def is_relative(self) -> bool:
+        """Whether the samples are ranked by their relative losses."""
+        return len(self.relative_sums) > 0
+
+    @property
+    def ranking_scores(self) -> Tensor:
+        """What the samples are ranked by, as a new tensor; NaN for samples without a loss."""
+        return self.relative_sums / self.counts if self.is_relative else self.scores
 
     @property
     def is_ruined(self) -> bool:
@@ -97,7 +115,7 @@ class SampleTable:
 
     def ranking(self, limit: int | None = None, first: Sequence[int] = ()) -> Tensor:
         """Return ``first``, then the indices by descending score, and without a limit also those without a score."""
-        keys = self.scores.neg_().numpy()  # NumPy sorts NaN last
+        keys = self.ranking_scores.neg_().numpy()  # NumPy sorts NaN last
         keys[list(first)] = -np.inf
         if limit is None:
             return torch.from_numpy(_stable_order(keys))
@@ -123,13 +141,16 @@ class SampleTable:
             if is_agreed and term < 0:
                 self.sums *= float(found[0])
                 self.contributions *= float(found[0])
+                self.running.scale(float(found[0]))
             elif is_agreed and term < self.contributions.shape[1]:
                 self.sums += (float(found[0]) - 1) * self.contributions[:, term]
                 self.contributions[:, term] *= float(found[0])
+                self.relative_sums = torch.zeros(0, device="cpu")
             else:  # the sums mix the losses of all ranks and terms
                 num_discarded += int(self.counts.sum())
                 for each in (self.sums, self.counts, self.contributions):
                     each.zero_()
+                self.relative_sums = torch.zeros(0, device="cpu")
         self._enter(rows)
         return num_discarded
 
@@ -145,8 +166,10 @@ class SampleTable:
             if len(self.failures) == MAX_FAILURES:
                 break
             self.failures.setdefault(index, number)
-        _, indices, _, labels, predictions = rows[is_finite, :5].T
+        numbers, indices, _, labels, predictions = rows[is_finite, :5].T
         if len(indices):
+            self._enter_relative(numbers, indices, losses[is_finite], labels)
+            labels = np.where(labels == OTHER_CLASSES, -1, labels)
             self._enter_terms(indices, _floats(rows[is_finite, 5:]))
         # In NumPy, which adds repeated indices in order, and assigns the last of them.
         np.add.at(self.sums.numpy(), indices, losses[is_finite])
@@ -157,6 +180,35 @@ class SampleTable:
         before = np.where(is_repeat, np.roll(now, 1), self.labels.numpy()[grouped])
         self.num_relabeled += int(((before != now) & (before >= 0) & (now >= 0)).sum())
         self.labels.numpy()[indices], self.predictions.numpy()[indices] = labels, predictions
+
+    def _enter_relative(
+        self,
+        numbers: NDArray[np.int64],
+        indices: NDArray[np.int64],
+        losses: NDArray[np.float32],
+        labels: NDArray[np.int64],
+    ) -> None:
+        """Add up the relative losses, batch by batch, for as long as no loss has had classes."""
+        self.has_classes |= bool((labels != -1).any())
+        if self.has_classes:
+            self.relative_sums = torch.zeros(0, device="cpu")
+            self.running = RunningLoss()
+            return
+        if not self.is_relative:
+            self._begin_relative()
+        batches = np.split(losses, np.flatnonzero(np.diff(numbers)) + 1)
+        relative = np.concatenate([self.running.relative(batch) for batch in batches])
+        np.add.at(self.relative_sums.numpy(), indices, relative.astype(np.float32))
+
+    def _begin_relative(self) -> None:
+        """Relate earlier losses to their overall mean: those of an old checkpoint, or before a correction."""
+        self.relative_sums = torch.zeros_like(self.sums)
+        self.running = RunningLoss()
+        if (is_scored := self.counts > 0).any():
+            relative = RunningLoss().relative(self.scores[is_scored].numpy())
+            self.relative_sums[is_scored] = (
+                torch.from_numpy(relative).float() * self.counts[is_scored]
+            )
 
     def _enter_terms(self, indices: NDArray[np.int64], terms: NDArray[np.float32]) -> None:
         """Add up the contributions for as long as every visit has had them."""

@@ -25,6 +25,7 @@ from lightning_sgd._inputs._errors import deliberate, foreign_code, is_internal
 from lightning_sgd._inputs.validation import expect
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.sampling._loss_elements import (
+    OVER_CLASSES,
     REDUCED_DIMS,
     RowLoss,
     counted_elements,
@@ -64,6 +65,9 @@ _COMPILED_LOSS = (
     "compile with fullgraph=False."
 )
 
+_LINEAR_CROSS_ENTROPY = getattr(functional, "linear_cross_entropy", None)
+"""The last layer and the loss in one call; ``None`` in a torch without it."""
+
 _THRESHOLDS: dict[Any, float] = {
     functional.binary_cross_entropy: 0.5,
     functional.binary_cross_entropy_with_logits: 0.0,
@@ -90,6 +94,8 @@ class LossRecorder:
 
     Attributes:
         has_hidden_hooks: Whether the step has hooks of its own on saved tensors, which a gradient probe would run.
+        has_classes: Whether the step has computed a loss over classes.
+        num_losses: Calls of torch's loss functions so far.
     """
 
     def __init__(
@@ -108,6 +114,8 @@ class LossRecorder:
         self.batch, self.logged, self.scaler = batch, logged, scaler
         self.only_observes, self._watches_hooks = only_observes, watches_hooks
         self.has_hidden_hooks = False
+        self.has_classes = False
+        self.num_losses = 0
         self._weighted = Weighted.NOTHING if weights is None else Weighted.ELEMENTS
         self.trace = StepTrace(batch, rows or BatchRows(num_samples))
         self.calls: list[Term] = []
@@ -132,11 +140,11 @@ class LossRecorder:
         self, function: LossFunction, args: tuple[Any, ...], kwargs: Mapping[str, Any]
     ) -> Tensor:
         """Compute one of torch's loss functions, with weights where its samples are known."""
+        self.num_losses += 1
         tensors = [each for each in (*args, *kwargs.values()) if isinstance(each, Tensor)]
-        is_metric = torch.is_grad_enabled() and not any(each.requires_grad for each in tensors)
-        is_batched = internals.is_transformed()
-        if is_metric or is_batched or not all(map(is_plain, tensors)):
+        if not _may_be_trained(tensors):
             return function(*args, **kwargs)
+        self.has_classes |= function in OVER_CLASSES and torch.is_grad_enabled()
         if self.trace.formulas.among(args[:2]):  # compares values of the batch
             return self.trace.call(function, args, kwargs)  # type: ignore[no-any-return]  # a tensor
         if function in _THRESHOLDS and self.only_observes and self.binary is None:
@@ -151,6 +159,46 @@ class LossRecorder:
             if self._weights_at_once(args, kwargs, shape, ids):
                 return self._known_call(function, args, kwargs, shape, ids)
         return self._other_call(function, args, kwargs, operands)
+
+    def note_chunked(
+        self,
+        function: LossFunction,
+        args: tuple[Any, ...],
+        kwargs: Mapping[str, Any],
+        result: Tensor,
+    ) -> None:
+        """Note a call of ``linear_cross_entropy`` that has computed its logits in chunks, out of sight.
+
+        A reduced loss is computed once more for its elements, in the same chunks and without a graph.
+        """
+        features, _, target = args
+        if not (_may_be_trained([*args, result]) and torch.is_grad_enabled() and target.ndim):
+            return
+        self.has_classes = True
+        # As far as the bookkeeping goes, it is a cross-entropy with the features in place of the logits.
+        entropy, operands = functional.cross_entropy, (features, target)
+        ignored = -100 if kwargs["ignore_index"] is None else kwargs["ignore_index"]
+        settings = {
+            "weight": kwargs["weight"],
+            "ignore_index": ignored,
+            "reduction": kwargs["reduction"],
+        }
+        ids = self.trace.owners_of_loss(operands, features.shape[:1], 1)
+        labels = self._classified(entropy, operands, ids)
+        classified = None if labels is None else (labels[0], None)
+        if kwargs["reduction"] == "none":
+            self._note_unreduced(entropy, operands, settings, operands, result)
+            self.classified = self.classified or classified
+            return
+        if self.trace.is_of_one_sample(ids):
+            self.trace.owners.assign(result, ids if ids is None else ids.amin())
+            return
+        with torch.no_grad():
+            unreduced = function(*args, **{**kwargs, "reduction": "none"})
+        elements, mass = elements_of(entropy, operands, settings, unreduced)
+        term = self._add_call(entropy, operands, settings, result, elements, ids, mass)
+        term.classified = classified
+        self.calls.append(term)
 
     def mean(self, losses: Tensor, outputs: Tensor | None) -> Tensor:
         """Compute :func:`stated_mean` within a training step."""
@@ -293,18 +341,11 @@ class LossRecorder:
         if is_own and mass is not None:
             masses = mass.expand(elements.shape).sum() if isinstance(mass, Tensor) else None
             result = total / (mass * elements.numel() if masses is None else masses)
-        counted = partial(counted_elements, function, args, kwargs, elements)
-        term = self.trace.add_term(result, elements, ids, mass, counted=counted)
-        term.denominator = _denominator(function, args, kwargs)
-        term.edges, node = edges_of(args, dim), total.grad_fn
+        term = self._add_call(function, args, kwargs, result, elements, ids, mass)
+        node = total.grad_fn
         if function not in RULES and node is not None and node.name().startswith(("Sum", "Mean")):
             term.edges = [(GradientEdge(*node.next_functions[0]), None)]  # type: ignore[arg-type]  # it has an input
         term.reducer = node if is_own else None
-        term.target = args[1] if ids is None and args[1].shape == elements.shape else None
-        term.kind = Kind.REDUCTION if has_graph else Kind.RECOMPUTED
-        term.is_ragged = self.trace.owners.is_ragged(args)
-        term.has_positions = _has_positions(function, args, elements.shape, self.num_samples)
-        term.has_positions |= term.is_ragged and has_class_targets(function, {"target": args[1]})
         term.classified = self._classified(function, args, term.ids)
         if (
             self.score == "grad_norm_bound"
@@ -325,6 +366,44 @@ class LossRecorder:
         self.calls.append(term)
         return result
 
+    def _add_call(
+        self,
+        function: LossFunction,
+        args: tuple[Any, ...],
+        kwargs: Mapping[str, Any],
+        result: Tensor,
+        elements: Tensor,
+        ids: Tensor | None,
+        mass: Tensor | float | None,
+    ) -> Term:
+        counted = partial(counted_elements, function, args, kwargs, elements)
+        term = self.trace.add_term(result, elements, ids, mass, counted=counted)
+        term.denominator = _denominator(function, args, kwargs)
+        term.edges = edges_of(args, REDUCED_DIMS[function])
+        term.target = args[1] if ids is None and args[1].shape == elements.shape else None
+        has_graph = torch.is_grad_enabled() and not internals.is_recomputed()
+        term.kind = Kind.REDUCTION if has_graph else Kind.RECOMPUTED
+        term.is_ragged = self.trace.owners.is_ragged(args)
+        term.has_positions = _has_positions(function, args, elements.shape, self.num_samples)
+        term.has_positions |= term.is_ragged and has_class_targets(function, {"target": args[1]})
+        return term
+
+    def _note_unreduced(
+        self,
+        function: LossFunction,
+        args: tuple[Any, ...],
+        kwargs: Mapping[str, Any],
+        operands: Sequence[Any],
+        losses: Tensor,
+    ) -> Tensor | None:
+        """Give the elements of a loss their owners, and return these."""
+        ids = self.trace.owners_of_loss(operands, losses.shape, REDUCED_DIMS[function])
+        self.trace.owners.assign(losses, ids, operands)
+        if has_class_targets(function, {"target": args[1]}):
+            counted = counted_elements(function, args, kwargs)
+            self.trace.masks.set(losses, lambda _: counted)
+        return ids
+
     def _unreduced_call(
         self,
         function: LossFunction,
@@ -332,12 +411,8 @@ class LossRecorder:
         kwargs: Mapping[str, Any],
         operands: Sequence[Any],
     ) -> Tensor:
-        losses, owners = function(*args, **kwargs), self.trace.owners
-        ids = self.trace.owners_of_loss(operands, losses.shape, REDUCED_DIMS[function])
-        owners.assign(losses, ids, operands)
-        if has_class_targets(function, {"target": args[1]}):
-            counted = counted_elements(function, args, kwargs)
-            self.trace.masks.set(losses, lambda _: counted)
+        losses = function(*args, **kwargs)
+        ids = self._note_unreduced(function, args, kwargs, operands, losses)
         self.classified = self.classified or self._classified(function, args, ids)
         is_for_mean = function in RULES and losses.shape == (self.num_samples,)
         if is_for_mean and self.score not in LOSS_SCORES and not internals.is_recomputed():
@@ -408,6 +483,12 @@ class LossRecorder:
             )
         with torch.no_grad():
             return last_layer_score(score, linear[0], linear[2])
+
+
+def _may_be_trained(tensors: Sequence[Tensor]) -> bool:
+    """Return whether a loss of these tensors is no metric, and can be followed."""
+    is_metric = torch.is_grad_enabled() and not any(each.requires_grad for each in tensors)
+    return not (is_metric or internals.is_transformed()) and all(map(is_plain, tensors))
 
 
 def _denominator(
@@ -488,6 +569,8 @@ class LossInterceptor(TorchFunctionMode):
                     raise
                 self.recorder.trace.error = error.with_traceback(None)
             return func(*args, **kwargs)  # raises again if the fault is the caller's
+        elif func is _LINEAR_CROSS_ENTROPY and set(types) <= {Tensor}:
+            return self._linear_cross_entropy(func, types, args, kwargs)
         else:
             if func is Tensor.backward and self.before_backward is not None:
                 self.before_backward(args[0])
@@ -497,12 +580,26 @@ class LossInterceptor(TorchFunctionMode):
             self.recorder.note_linear(args, kwargs, result)
         return result
 
+    def _linear_cross_entropy(
+        self, func: Callable[..., Any], types: Sequence[type], args: tuple[Any, ...], kwargs: Any
+    ) -> Any:
+        """Follow the calls inside, which are ``linear`` and ``cross_entropy`` unless it works in chunks."""
+        num_losses = self.recorder.num_losses
+        with self:
+            result = torch.overrides.redispatch_function(func, types, args, kwargs)
+        if self.only_observes and self.recorder.num_losses == num_losses:
+            try:
+                self.recorder.note_chunked(func, args, kwargs, result)
+            except Exception as error:  # such as a lack of memory, which must not end training
+                self.recorder.trace.error = error.with_traceback(None)
+        return result
+
     def _is_loss(self, func: Callable[..., Any], args: tuple[Any, ...], kwargs: Any) -> bool:
         """Return whether a compiled call computes a term, or combines terms."""
         if func in _ARITHMETIC and self._has_left_graph:
             return all(x.ndim == 0 for x in args if isinstance(x, Tensor))
         is_total = func in _TOTALS and len(args) == 1 and not kwargs and args[0].requires_grad
-        return is_total or func in REDUCED_DIMS
+        return is_total or func in REDUCED_DIMS or func is _LINEAR_CROSS_ENTROPY
 
     def _outside_of_graph(self, *call: Any) -> Any:
         self._has_left_graph = True

@@ -47,6 +47,7 @@ class StepScores:
         has_loss: Whether the step has differentiated or returned a loss.
         token_losses: The loss per token of each sample, if the step trains on a cross-entropy over tokens.
         classified: Labels and predictions, if it has one class per sample.
+        has_classes: Whether the step has computed a loss over classes, of any layout.
         num_terms: That depend on the samples.
         reached: Numbers of the loss calls that the loss is computed from.
         reads_graph: Whether the model's outputs were needed.
@@ -59,6 +60,7 @@ class StepScores:
         self.scores: Tensor | None = None
         self.token_losses: Tensor | None = None
         self.classified: tuple[Tensor, Tensor | None] | None = None
+        self.has_classes = False
         self.problem: Problem | None = None
         self.error: Exception | None = None
         self.fraction, self.num_terms, self.reached = 0.0, 0, set[int]()
@@ -113,6 +115,7 @@ class CheckedLoss:
         found.classified = (
             found.classified or next(classified, recorder.classified) or recorder.binary
         )
+        found.has_classes |= recorder.has_classes
         tokens = next((term for term in self.trained if term.has_positions), None)
         if found.token_losses is None and tokens is not None and tokens.masses is not None:
             found.token_losses = ratio(tokens.sums, tokens.masses)  # type: ignore[arg-type]  # measured with the masses

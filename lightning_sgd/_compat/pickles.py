@@ -52,6 +52,7 @@ from lightning_sgd.functional.distributed.local_sgd import PeriodSchedule
 from lightning_sgd.functional.distributed.traffic import PeakBytes
 from lightning_sgd.functional.noise.spikes import NormHistory
 from lightning_sgd.functional.robust.rejections import DEVIATIONS, RejectionTally
+from lightning_sgd.functional.sampling._relative_losses import RunningLoss
 from lightning_sgd.strategies import (
     ElasticLocalSGDStrategy,
     GossipPGAStrategy,
@@ -148,7 +149,8 @@ DEFAULTS: dict[type, dict[str, Default]] = {
     AveragedWeights: {"has_diverged": False},
     BatchSizeDoubling: {"_is_counted": False},
     ByzantineMonitor: {
-        "deviations": lambda old: {kind: RejectionTally(old.horizon) for kind in DEVIATIONS}
+        "deviations": lambda old: {kind: RejectionTally(old.horizon) for kind in DEVIATIONS},
+        "_zeros": lambda old: RejectionTally(old.horizon),
     },
     CommunicationMonitor: {"_batch_sizes": lambda _: [], "_step_clock": None, "_stopped_at": None},
     FeatureTracker: {
@@ -187,7 +189,10 @@ DEFAULTS: dict[type, dict[str, Default]] = {
     SampleTable: {
         "contributions": lambda _: torch.zeros(0, 0, device="cpu"),
         "failures": lambda _: {},
+        "has_classes": False,
         "last_sound": -1,
+        "relative_sums": lambda _: torch.zeros(0, device="cpu"),
+        "running": lambda _: RunningLoss(),
     },
     Successive: {"_moving_sums": lambda old: padded_sums(_take(old, "_recent", torch.zeros(0)))},
     TailAveraging: {

@@ -335,7 +335,19 @@ def test_it_looks_every_100_steps_by_default():
     assert CriticalBatchSizeMonitor(every_n_epochs=2).unit == "epoch"
 
 
-@pytest.mark.parametrize("batch_size", [8, 512 + 128])
-def test_a_wide_interval_does_not_make_a_noise_scale_close(batch_size):
-    found = judge_batch_size(NoiseScale(191.0, 7.31, 700.0), batch_size, None, "")
-    assert found.code == "batch_size_inconclusive"
+@pytest.mark.parametrize(
+    ("batch_size", "code", "saved"),
+    [
+        (7, "not_too_large", "25% of the samples"),
+        (14, "not_too_large", "33% of the samples"),
+        (15, "inconclusive", ""),
+        (640, "inconclusive", ""),
+        (6999, "inconclusive", ""),
+        (7000, "not_too_small", "25% of the steps"),
+    ],
+)
+def test_a_wide_interval_rules_out_at_most_one_side(batch_size, code, saved):
+    """A batch size B takes S + B samples and 1 + S / B steps. The critical S is between 7 and 10 times 700."""
+    found = judge_batch_size(NoiseScale(191.0, 7.0, 700.0), batch_size, None, "")
+    assert (found.severity, found.code) == ("info", f"batch_size_{code}")
+    assert saved in found.details

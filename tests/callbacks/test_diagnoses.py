@@ -8,6 +8,7 @@ from __future__ import annotations
 import csv
 import json
 import math
+from contextlib import nullcontext
 from dataclasses import asdict
 from functools import partial
 from statistics import fmean
@@ -26,6 +27,8 @@ from torch.optim import SGD, Adam
 from torch.utils.data import DataLoader, Subset, TensorDataset
 
 from lightning_sgd import (
+    ByzantineMonitor,
+    ByzantineStrategy,
     CriticalBatchSizeMonitor,
     Finding,
     HardSampleMonitor,
@@ -146,13 +149,13 @@ def run(tmp_path, monkeypatch):
     monkeypatch.setattr(step_monitor, "NUM_POINTS", 15)
     monkeypatch.setattr("matplotlib.figure.Figure.savefig", lambda *args, **kwargs: None)
 
-    def fit(model, data, *kinds, size=32, shuffle=True, **settings):
+    def fit(model, data, *kinds, size=32, shuffle=True, drop_last=False, **settings):
         (file := tmp_path / "terminal.txt").unlink(missing_ok=True)
         transcript, callbacks = Transcript(file), [kind() for kind in kinds]
         logger = CSVLogger(tmp_path, name="", version="")
         settings = {"max_epochs": 4, "logger": logger, "log_every_n_steps": 1} | settings
         fitter = trainer(tmp_path, callbacks=[*callbacks, transcript], **settings)
-        fitter.fit(model, DataLoader(data, size, shuffle=shuffle))
+        fitter.fit(model, DataLoader(data, size, shuffle=shuffle, drop_last=drop_last))
         for callback in callbacks:
             name = type(callback).__name__
             start, *_, end = transcript.of(name)
@@ -204,6 +207,7 @@ def test_a_healthy_run_alarms_nobody(run, name, kinds):
     alarms = {
         "gradient_spikes",
         "most_steps_clipped",
+        "short_last_batch",
         "run_too_short",
         "not_measured",
         "internal_error",
@@ -243,6 +247,41 @@ def test_a_rare_class_is_not_taken_for_wrong_labels(run, loss, width):
     if width == 2:
         weighted = run(Model(partial(loss, weight=torch.tensor([1.0, 40.0])), 2), data)
         assert weighted.model.loss_on(rare) < result.model.loss_on(rare) / 2
+
+
+def gaussian(outputs, targets):
+    """The negative log-likelihood for a standard deviation of 0.1, which falls from over 1,000 to below 0."""
+    return 50 * squared(outputs, targets) - 1.4
+
+
+@pytest.mark.parametrize("loss", [squared, gaussian])
+def test_wrong_targets_under_a_loss_that_falls_steeply(run, tmp_path, loss):
+    data, wrong = plane(2048, 0.5, offset=5.0), set(range(0, 2048, 50))
+    fit = partial(run, max_epochs=10, size=64)
+    assert not fit(Model(loss, 1), data, HardSampleMonitor).warnings
+    data.tensors[1][::50] += 2.5 * torch.randn(len(wrong)).sign()
+    result = fit(Model(loss, 1), data, HardSampleMonitor)
+    assert set(result.find("warning", "wrong_labels").values["indices"]) < wrong
+    inspected = listed(tmp_path)[: len(wrong)]
+    assert len(wrong.intersection(inspected)) >= 0.85 * len(wrong)
+    monitor = result.model.trainer.callbacks[0]
+    assert monitor.ranking_scores.topk(len(wrong)).indices.tolist() == inspected
+    # The control: the mean loss finds few of them.
+    assert len(wrong.intersection(monitor.scores.topk(len(wrong)).indices.tolist())) < 0.7 * len(
+        wrong
+    )
+
+
+@pytest.mark.parametrize(("factor", "is_warned"), [(0.001, False), (0.1, True)])
+def test_a_term_of_the_whole_batch_matters_from_one_percent(run, factor, is_warned):
+    def balanced(logits, labels):
+        loads = logits.softmax(1).mean(0)
+        return functional.cross_entropy(logits, labels) + factor * 4 * loads.square().sum()
+
+    expected = pytest.warns(UserWarning, match=r"leave out \d\.\d%") if is_warned else nullcontext()
+    with expected:
+        result = run(Model(balanced), blobs(64, 64, 64, 64), HardSampleMonitor)
+    assert ("leave out" in result.find("info", "hardest_samples").details) == is_warned
 
 
 def normalized():
@@ -367,6 +406,160 @@ def test_late_spikes_after_large_first_steps(run, optimizer):
     assert clipped.model.loss_on(clean) < result.model.loss_on(clean) / 2
 
 
+SOURCES = {
+    "steps": ({}, {}),
+    "extra passes": ({"num_batches": 16}, {}),
+    "micro-batches": ({"source": "microbatches"}, {"accumulate_grad_batches": 4, "size": 8}),
+}
+
+
+@pytest.mark.parametrize("source", SOURCES)
+def test_a_spike_is_found_with_every_source(run, source):
+    (arguments, settings), data = SOURCES[source], plane(32 * 100, 0.0)
+    data.tensors[1][32 * 70 : 32 * 71] += 30
+    kind = partial(TailIndexMonitor, **arguments)
+    result = run(regressor(), data, kind, max_epochs=1, shuffle=False, **settings)
+    assert result.find("warning", "gradient_spikes").values["step"] == 70
+    peaks = result.model.trainer.callbacks[0].gradient_norms[0].peaks
+    assert peaks[70] == pytest.approx(result.model.norms[70])
+
+
+class Given(Model):
+    """Each batch is the norm of its gradient."""
+
+    def training_step(self, batch):
+        weight = self.net[0].weight
+        return (
+            batch[0].sum()
+            * (weight * functional.normalize(torch.randn(weight.shape), dim=(0, 1))).sum()
+        )
+
+
+def falling_norms(peak):
+    return torch.cat(
+        [torch.full((70,), 10.0), torch.ones(120), torch.tensor([peak]), torch.ones(9)]
+    )
+
+
+def ending_plateau(peak):
+    return torch.cat([torch.full((50,), 0.1), torch.tensor([peak]), torch.full((149,), 2.0)])
+
+
+@pytest.mark.parametrize(
+    ("norms", "severity"),
+    [
+        (falling_norms(6.0), "info"),
+        (falling_norms(30.0), "warning"),
+        (ending_plateau(20.0), "info"),
+        (ending_plateau(60.0), "warning"),
+    ],
+    ids=["mild", "severe", "end of a plateau", "severe on a plateau"],
+)
+def test_only_a_severe_spike_is_worth_clipping_many_steps(run, norms, severity):
+    result = run(
+        Given(), TensorDataset(norms), TailIndexMonitor, size=1, max_epochs=1, shuffle=False
+    )
+    value = result.find(severity, "gradient_spikes").values["gradient_clip_val"]
+    if severity == "info":
+        assert (norms > value).float().mean() <= 0.1
+    else:
+        assert value < norms.max() / 3
+
+
+@pytest.mark.parametrize("accumulate", [1, 2])
+def test_the_short_last_batch_of_each_epoch(run, accumulate):
+    data = blobs(145, 145, 144, 143, distance=0.0)  # nine batches of 64, and one sample
+    make = partial(Model, optimizer=partial(SGD, lr=0.01))
+    fit = partial(run, size=64, max_epochs=10 * accumulate, accumulate_grad_batches=accumulate)
+    result, length = fit(make(), data, TailIndexMonitor), 10 // accumulate
+    finding = result.find("warning", "short_last_batch")
+    assert "1 of 64 samples" in finding.summary
+    assert "drop_last=True" in finding.action
+    assert finding.values["step"] % length == length - 1
+    assert "gradient_spikes" not in result.codes
+    dropped = fit(make(), data, TailIndexMonitor, drop_last=True)
+    assert not dropped.warnings
+    for each in (result, dropped):  # the mean of 64 bounded gradients is nearly Gaussian
+        assert each.findings[-1].values["alpha"] == pytest.approx(2.0, abs=0.15)
+
+
+def test_a_bad_sample_is_not_blamed_on_its_short_batch(run):
+    data = plane(32 * 20 + 12, 0.0)
+    data.tensors[1][-1] += 100
+    result = run(regressor(), data, TailIndexMonitor, max_epochs=3, shuffle=False)
+    assert result.warnings == ["gradient_spikes"]
+
+
+class Dying(Model):
+    """From a step on, a ReLU on the output is closed for every input."""
+
+    def __init__(self, step):
+        super().__init__(squared, 1)
+        self.net.append(nn.ReLU())
+        nn.init.constant_(self.net[2].bias, 5.0)
+        self.step = step
+
+    def on_train_batch_start(self, *_):
+        if self.global_step == self.step:
+            nn.init.constant_(self.net[2].bias, -100.0)
+
+
+@pytest.mark.parametrize("source", SOURCES)
+@pytest.mark.parametrize("step", [0, 30])
+@pytest.mark.parametrize("kind", [TailIndexMonitor, CriticalBatchSizeMonitor])
+def test_gradients_that_are_all_zero(run, kind, step, source):
+    (arguments, settings), data = SOURCES[source], plane(32 * 40, offset=5.0)
+    arguments = {"num_batches": 8} if "num_batches" in arguments else arguments
+    fit = partial(run, max_epochs=4, **settings)
+    with pytest.warns(UserWarning, match="found that all gradients have been zero since step"):
+        result = fit(Dying(step), data, partial(kind, **arguments))
+    assert not any(result.model.norms[step:])
+    assert result.codes == ["zero_gradients"]
+    finding = result.find("warning", "zero_gradients")
+    if kind is TailIndexMonitor:
+        assert finding.values["step"] == step
+        assert "at the latest" not in finding.summary
+    else:  # it knows only its measurements, which are at most a quarter of the run apart
+        assert step <= finding.values["step"] <= step + 40
+    assert not fit(Dying(None), data, partial(kind, **arguments)).warnings
+
+
+@pytest.mark.parametrize("num_steps", [4, 30])
+def test_a_short_run_whose_gradients_were_never_nonzero(run, num_steps):
+    result = run(Dying(0), plane(), TailIndexMonitor, max_steps=num_steps)
+    assert result.find("warning", "zero_gradients").values == {"step": 0, "optimizer": 0}
+
+
+def test_rare_gradients_as_of_a_hinge_loss_are_no_zero_gradients(run):
+    norms = (torch.arange(200) % 40 == 0).float()
+    result = run(
+        Given(), TensorDataset(norms), TailIndexMonitor, size=1, max_epochs=1, shuffle=False
+    )
+    assert not result.warnings
+
+
+def test_skipped_steps_are_no_zero_gradients(run):
+    data = plane(32 * 120)
+    data.tensors[1][32 * 30 :] = math.nan
+    result = run(Skipping(squared, 1), data, TailIndexMonitor, max_epochs=1, shuffle=False)
+    assert "zero_gradients" not in result.codes
+
+
+def test_a_sparse_gradient_that_the_recorded_coordinates_miss_is_not_zero(run):
+    class Table(Model):
+        def __init__(self):
+            super().__init__()
+            self.net = nn.Embedding(100_000, 1)
+
+        def training_step(self, batch):
+            return self.net(batch[1] + 1).square().mean()
+
+    kind = partial(CriticalBatchSizeMonitor, num_coordinates=1)
+    result = run(Table(), blobs(512, 512), kind)
+    assert not any(result.model.trainer.callbacks[0].values["noise_trace"])
+    assert "zero_gradients" not in result.codes
+
+
 @pytest.mark.parametrize("num_steps", [138, 200], ids=["stopped at once", "continued"])
 @warns_early
 def test_one_batch_with_a_nan(run, num_steps):
@@ -468,6 +661,54 @@ def test_weights_that_oscillate_do_not_inflate_the_noise_scale(run, monkeypatch,
     truth = 100 / fmean(99 * 0.25**2 + first**2 for first in result.model.firsts[150:])
     assert result.findings[0].values["noise_scale"] == pytest.approx(truth, rel=0.3)
     assert (result.model.trainer.callbacks[0].recorder is None) == (curvature > 2)
+
+
+# ByzantineMonitor.
+
+
+class Mute(Model):
+    """From a step on, some micro-batches have a gradient of zero."""
+
+    def __init__(self, workers, step=0):
+        super().__init__()
+        self.workers, self.step = workers, step
+
+    def training_step(self, batch, batch_idx):
+        is_mute = batch_idx % 4 in self.workers and self.global_step >= self.step
+        return super().training_step(batch) * (not is_mute)
+
+
+@pytest.mark.parametrize(
+    ("workers", "step", "settings"),
+    [
+        ([2], 0, {}),
+        ([2], 0, {"aggregator": "median", "num_byzantine": 1, "worker_momentum": 0.9}),
+        ([0, 1, 3], 0, {}),
+        ([1], 60, {}),
+    ],
+    ids=["one", "median", "most", "late"],
+)
+def test_a_worker_that_sends_only_zeros(run, workers, step, settings):
+    def fit(model):
+        strategy = ByzantineStrategy(workers="micro_batch", **settings)
+        data = blobs(800, 800, 800, 800, distance=1.0)
+        return run(
+            model,
+            data,
+            ByzantineMonitor,
+            size=8,
+            max_epochs=1,
+            accumulate_grad_batches=4,
+            strategy=strategy,
+        )
+
+    with pytest.warns(UserWarning, match="micro-batch") as caught:
+        finding = fit(Mute(workers, step)).find("warning", "faulty_workers")
+    assert f"micro-batch {workers[0]} sent a zero gradient" in " ".join(
+        str(x.message) for x in caught
+    )
+    assert finding.values["workers"] == workers
+    assert not fit(Mute([])).warnings
 
 
 # RankMonitor.

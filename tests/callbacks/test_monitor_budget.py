@@ -18,6 +18,7 @@ from lightning.pytorch.loggers import CSVLogger
 from support.training import Regression, batches, loss_of, trainer
 from support.watching import assert_equal
 from torch.nn.utils import parameters_to_vector
+from torch.utils._pytree import tree_map_only
 from torch.utils.data import DataLoader
 
 from lightning_sgd import (
@@ -191,7 +192,11 @@ def test_a_resumed_run_continues_the_plan(fit, tmp_path):
     )
     assert whole[0].times == [0, 10, 20, 30, 40]
     for ours, expected in zip(resumed, whole, strict=True):
-        np.testing.assert_equal(ours.state_dict(), expected.state_dict())
+        states = (
+            tree_map_only(torch.Tensor, torch.Tensor.tolist, x.state_dict())
+            for x in (ours, expected)
+        )
+        np.testing.assert_equal(*states)
 
 
 def test_cost_and_progress_are_printed_before_the_work_is_done(fit, monkeypatch):

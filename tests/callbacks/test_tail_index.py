@@ -340,7 +340,7 @@ def test_gradients_that_are_not_finite_at_the_end_are_told(tmp_path, caplog):
         run.fit(Diverges(SGD), batches())
     assert run.state.finished
     assert monitor.times == [0, 2]
-    assert "At step 6 nothing could be measured, because its gradients are not" in caplog.text
+    assert "The gradient norm has not been finite since step 4" in caplog.text
     assert "TailIndexMonitor: training diverged." in caplog.text
     assert "For more gradients" not in caplog.text
     assert (tmp_path / "tail_index.png").exists()
@@ -435,9 +435,11 @@ def test_reentrant_checkpoints_give_the_exact_gradient_for_their_dropout_mask(tm
     ("alpha", "error", "expected", "severity", "code"),
     [
         (1.5, 0.05, "heavier tails than a Gaussian", "info", "heavy_tails"),
-        (1.74, 0.10, "may have heavy tails", "info", "tails_inconclusive"),
-        (1.81, 0.06, "inconclusive", "info", "tails_inconclusive"),
-        (2.03, 0.15, "inconclusive", "info", "tails_inconclusive"),
+        (1.68, 0.11, "may have heavy tails", "info", "tails_inconclusive"),
+        (2.03, 0.27, "inconclusive", "info", "tails_inconclusive"),
+        (1.74, 0.10, "at most moderately heavy", "info", "moderate_tails"),
+        (2.03, 0.15, "at most moderately heavy", "info", "moderate_tails"),
+        (1.83, 0.02, "slightly heavy", "info", "moderate_tails"),
         (1.9, 0.02, "nearly Gaussian", "ok", "light_tails"),
         (2.03, 0.05, "no heavy tails", "ok", "light_tails"),
     ],

@@ -15,13 +15,19 @@ from torch import Tensor
 from lightning_sgd._tensors._rendezvous import reduce_step
 from lightning_sgd._tensors.distributed import gather
 from lightning_sgd._tensors.shards import is_sharded, slice_of
-from lightning_sgd.callbacks._monitoring.recorders.optimizer_reader import OptimizerReader
+from lightning_sgd.callbacks._monitoring.recorders.optimizer_reader import (
+    OptimizerReader,
+    ShortBatch,
+)
 from lightning_sgd.callbacks._monitoring.recorders.recorder import flat_gradient, trained_by
+from lightning_sgd.callbacks._monitoring.zero_gradients import ZeroStreak
 from lightning_sgd.functional.noise.gradient_sample import flattened
 from lightning_sgd.functional.noise.spikes import NormHistory
 
 MAX_TENSORS = 64
 """Squared norms on the device from which they are joined into one tensor."""
+NO_GRADIENT = -1e-30
+"""Marks a step without a gradient, as when it is skipped. It vanishes in a sum with the squares of other ranks."""
 
 _Squares: TypeAlias = dict[tuple[Any, ...], Tensor]
 """This rank's parts of a squared norm, by the process groups across which each is sharded."""
@@ -34,14 +40,23 @@ class GradientNorms(OptimizerReader[_Squares]):
 
     Attributes:
         histories: The norms of each optimizer, up to the last call of :meth:`update`.
+        zeros: Likewise, the last steps whose gradient was zero.
+        short_batches: By step, the short last batches of epochs that are spikes, or have not been judged yet.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.histories: dict[int, NormHistory] = {}
+        self.zeros: dict[int, ZeroStreak] = {}
+        self.short_batches: dict[int, ShortBatch] = {}
         self._steps: list[list[int]] = []  # optimizer and step of each of the squared norms
         self._squares: list[Tensor] = []
         self._is_sliced = False
+
+    @property
+    def num_pending(self) -> int:
+        """The number of norms that ``histories`` lacks."""
+        return len(self._steps)
 
     def update(self, trainer: Trainer) -> None:
         """Add the steps since the last call to ``histories``; a collective."""
@@ -60,6 +75,8 @@ class GradientNorms(OptimizerReader[_Squares]):
             "squares": self._pending(device).cpu(),
             "is_sliced": self._is_sliced,
             "histories": {index: asdict(each) for index, each in self.histories.items()},
+            "zeros": {index: asdict(each) for index, each in self.zeros.items()},
+            "short_batches": {step: list(each) for step, each in self.short_batches.items()},
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -69,11 +86,26 @@ class GradientNorms(OptimizerReader[_Squares]):
         self._is_sliced = state_dict["is_sliced"]
         histories = deepcopy(state_dict["histories"])
         self.histories = {index: NormHistory(**each) for index, each in histories.items()}
+        zeros = state_dict.get("zeros", {})
+        self.zeros = {index: ZeroStreak(**each) for index, each in zeros.items()}
+        short_batches = state_dict.get("short_batches", {})
+        self.short_batches = {step: ShortBatch(*each) for step, each in short_batches.items()}
 
     def _enter(self, squares: Tensor) -> None:
-        for (index, step), norm in zip(self._steps, squares.sqrt().tolist(), strict=True):
-            self.histories.setdefault(index, NormHistory()).add(step, norm)
+        norms = squares.abs().sqrt().copysign(squares).tolist()
+        for (index, step), norm in zip(self._steps, norms, strict=True):
+            history = self.histories.setdefault(index, NormHistory())
+            if index not in self.zeros:
+                # A checkpoint of 0.6.0 has norms without a streak.
+                last_nonzero = history.last_step if history.recent else None
+                self.zeros[index] = ZeroStreak(last_nonzero=last_nonzero)
+            if norm < 0:
+                continue
+            history.add(step, norm)
+            self.zeros[index].add(step, is_zero=norm == 0)
         self._steps, self._squares = [], []
+        spikes = {step for each in self.histories.values() for step in each.spikes}
+        self.short_batches = {step: x for step, x in self.short_batches.items() if step in spikes}
 
     def _pending(self, device: torch.device) -> Tensor:
         return torch.cat([each.to(device) for each in self._squares or [torch.empty(0)]])
@@ -83,6 +115,8 @@ class GradientNorms(OptimizerReader[_Squares]):
         params = trained_by(trainer.optimizers[index])
         self._is_sliced |= any(map(slice_of, params))
         squares = squared_norm(params, trainer.strategy.root_device)
+        if all(param.grad is None for param in params):
+            return {key: square.new_full((), NO_GRADIENT) for key, square in squares.items()}
         return {key: square * factor**2 for key, square in squares.items()}
 
     def _add(self, trainer: Trainer, stepped: dict[int, tuple[_Squares, int]]) -> None:
@@ -96,6 +130,8 @@ class GradientNorms(OptimizerReader[_Squares]):
         reduce_step([(x, group) for groups, x in parts.items() for group in groups], self.stride)
         total = sum(parts.values(), zeros())
         self._steps += [[index, step] for index, (_, step) in stepped.items()]
+        if self._short_batch is not None:
+            self.short_batches |= {step: self._short_batch for _, step in stepped.values()}
         self._squares += [total[index, None] for index in stepped]
         if len(self._squares) > MAX_TENSORS:
             self._squares = [self._pending(device)]
@@ -112,7 +148,7 @@ def squared_norm(params: list[Any], device: torch.device) -> _Squares:
             flat = flattened(flat.coalesce().values())  # same norm, dense
         by_groups[tuple(groups)] += [] if flat is None else [flat]
     zero, squares = torch.zeros((), device=device), {}
-    for key, tensors in by_groups.items():
+    for key, tensors in (by_groups or {(): []}).items():
         if tensors and all(x.is_cpu and x.itemsize >= 4 for x in tensors):
             square = torch.stack([x @ x for x in tensors]).sum()  # several times as fast as a norm
         else:

@@ -32,10 +32,11 @@ class GradientWindow(OptimizerReader[Tensor], Recorder):
     """Record coordinates of the gradient that each optimizer gets.
 
     They are taken on rank 0 only, from its own shard: they are a sample anyway, and so every checkpoint holds the
-    whole window.
+    whole window. An epoch's short last batch is left out, because a mixture of scales looks heavy-tailed.
     """
 
     is_successive = True
+    _num_short = 0  # steps that were left out since the window was last empty
 
     def __init__(self, num_coordinates: int | None, seed: int) -> None:
         super().__init__()
@@ -70,21 +71,31 @@ class GradientWindow(OptimizerReader[Tensor], Recorder):
         if not rows[-MIN_FINAL_STEPS:].isfinite().all(1).any():
             return None  # the finite rows precede a divergence
         sample = GradientSample(rows, 0, layers, trainer.global_step).finite()
-        if len(sample.rows) < (MIN_FINAL_STEPS if is_final else MIN_STEPS):
+        num_needed = MIN_FINAL_STEPS if is_final else MIN_STEPS - self._num_short
+        if len(sample.rows) < max(num_needed, MIN_FINAL_STEPS):
             return None
         return replace(sample, rows=sample.rows * noisy_columns(sample.rows))
 
     def state_dict(self) -> dict[str, Any]:
-        return super().state_dict() | {"rows": self._stacked(), "widths": deepcopy(self._widths)}
+        return super().state_dict() | {
+            "rows": self._stacked(),
+            "widths": deepcopy(self._widths),
+            "num_short": self._num_short,
+        }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         super().load_state_dict(state_dict)
         self._rows = deque(state_dict["rows"].clone(), maxlen=NUM_STEPS)
         self._widths = deepcopy(state_dict["widths"])
+        self._num_short = state_dict.get("num_short", 0)
 
     def _add(self, trainer: Trainer, stepped: dict[int, tuple[Tensor, int]]) -> None:
         """Append one row for all optimizers; those that did not step get zeros, which the estimator skips."""
         if not (self._widths and trainer.is_global_zero):
+            return
+        # The shortest runs need every step for an estimate.
+        if self._short_batch is not None and len(self._rows) >= MIN_FINAL_STEPS:
+            self._num_short += 1
             return
         like, _ = next(iter(stepped.values()))
         parts = [
@@ -116,6 +127,7 @@ class GradientWindow(OptimizerReader[Tensor], Recorder):
             keys = (names.get(id(p), f"optimizer{index}.{i}") for i, p in enumerate(params))
             self._widths[index] = dict(zip(keys, widths, strict=True))
             self._rows.clear()
+            self._num_short = 0
         parts = [
             torch.zeros(width, device=device)
             if flat is None

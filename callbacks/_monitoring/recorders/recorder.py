@@ -232,6 +232,12 @@ def count_samples(batch: Any, loaders: Any) -> int:
 
 def samples_by_loader(batch: Any, loaders: Any) -> list[int]:
     """Return the number of samples from each data loader; nothing if one is unknown."""
+    sizes = [batch_size_of(part, loader) or 0 for part, loader in parts_by_loader(batch, loaders)]
+    return sizes if all(sizes) else []
+
+
+def parts_by_loader(batch: Any, loaders: Any) -> list[tuple[Any, Any]]:
+    """Pair each part of a batch with the data loader that it is from."""
     loaders = getattr(loaders, "iterables", loaders)  # of a CombinedLoader
     if isinstance(loaders, dict) and isinstance(batch, dict):
         pairs = [(batch.get(key), loader) for key, loader in loaders.items()]
@@ -239,8 +245,7 @@ def samples_by_loader(batch: Any, loaders: Any) -> list[int]:
         pairs = list(zip(batch, loaders, strict=False))
     else:
         pairs = [(batch, loaders)]
-    sizes = [batch_size_of(part, loader) or 0 for part, loader in pairs if part is not None]
-    return sizes if all(sizes) else []
+    return [(part, loader) for part, loader in pairs if part is not None]
 
 
 def trained_by(optimizer: Optimizer) -> list[Tensor]:

@@ -35,6 +35,21 @@ REDUCED_DIMS: dict[LossFunction, int | None] = {
     functional.triplet_margin_with_distance_loss: -1,
 }
 """torch's loss functions, each with the dimension of its operands that its elements lack."""
+OVER_CLASSES = frozenset(
+    {
+        functional.binary_cross_entropy,
+        functional.binary_cross_entropy_with_logits,
+        functional.cross_entropy,
+        functional.ctc_loss,
+        functional.kl_div,
+        functional.multi_margin_loss,
+        functional.multilabel_margin_loss,
+        functional.multilabel_soft_margin_loss,
+        functional.nll_loss,
+        functional.soft_margin_loss,
+    }
+)
+"""The losses of classifiers."""
 _MAX_CHUNKS, _MIN_CHUNK_ELEMENTS = 16, 2**20
 
 
@@ -53,12 +68,19 @@ def reduction_of(kwargs: Mapping[str, Any]) -> str:
 
 
 def elements_of(
-    function: LossFunction, args: tuple[Any, ...], kwargs: Mapping[str, Any]
+    function: LossFunction,
+    args: tuple[Any, ...],
+    kwargs: Mapping[str, Any],
+    elements: Tensor | None = None,
 ) -> tuple[Tensor, Tensor | float | None]:
-    """Return the unreduced loss, and what each element adds to the denominator; ``None`` for a sum."""
+    """Return the unreduced loss, and what each element adds to the denominator; ``None`` for a sum.
+
+    ``elements`` is the unreduced loss, if it is known already.
+    """
     reduction = reduction_of(kwargs)
     kwargs = {name: x for name, x in kwargs.items() if name not in ("size_average", "reduce")}
-    elements = function(*args, **{**kwargs, "reduction": "none"})
+    if elements is None:
+        elements = function(*args, **{**kwargs, "reduction": "none"})
     if reduction == "sum":
         return elements, None
     if reduction == "batchmean":
