@@ -8,6 +8,7 @@ The models need the ``huggingface`` extra. The table shows the first seed, and t
 from __future__ import annotations
 
 import warnings
+from collections import Counter
 from collections.abc import Sequence
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
@@ -54,14 +55,16 @@ class Said(NamedTuple):
         return next((ANSWERS[each.code] for each in self.findings if each.code in ANSWERS), None)
 
     @property
-    def has_warned(self) -> bool:
-        """Whether it gave a warning of either kind."""
-        return bool(self.num_raised) or any(each.severity == "warning" for each in self.findings)
+    def warning(self) -> str | None:
+        """The code of its first warning finding, or else that it has issued a Python warning."""
+        codes = (f"`{each.code}`" for each in self.findings if each.severity == "warning")
+        return next(codes, "Python warning" if self.num_raised else None)
 
     def describe(self) -> str:
         """Return the answer with its numbers, then any spikes and warnings."""
         values = {key: x for each in self.findings for key, x in each.values.items()}
-        text = self.answer or "*inconclusive*"
+        is_idle = self.findings[0].code == "not_measured"
+        text = self.answer or ("*not measured*" if is_idle else "*no answer*")
         if values.get("standard_error") is not None:
             text += f": {values['alpha']:.2f} ± {values['standard_error']:.2f}"
         if "low" in values:
@@ -69,7 +72,7 @@ class Said(NamedTuple):
             text = f"{values['batch_size']}, {text}: {values['low']:.3g} to {high}"
         if "num_spikes" in values:
             text += "; spikes"
-        return f"{text}; **warning**" if self.has_warned else text
+        return f"{text}; **{self.warning}**" if self.warning else text
 
 
 def run(task: Task) -> list[Said]:
@@ -114,26 +117,34 @@ def final_noise_scale(task: Task) -> str:
 def main() -> None:
     """Measure and print."""
     parser = argument_parser(__doc__, output="FOLDER")
-    parser.add_argument("--seeds", type=int, nargs="+", default=[4, 5, 6, 7], help="of the runs")
+    parser.add_argument("--seeds", type=int, nargs="+", default=[8, 9, 10, 11], help="of the runs")
     options = parser.parse_args()
     torch.set_num_threads(1)
     silence()
     titles = "Rank", "Tails: α", "Batch size: noise scale", "Hard samples"
     rows = [["Model", *titles, "Final noise scale"]]
     by_seed = []
+    warned = Counter[str]()
     for seed in options.seeds:
         runs = []
         for name, make in ARCHITECTURES.items():
             torch.manual_seed(seed)
             task = make()
             runs.append(run(task))
+            pairs = zip(MONITORS, runs[-1], strict=True)
+            warned.update(
+                f"{name}, `{kind.__name__}`, {x.warning}" for kind, x in pairs if x.warning
+            )
             if seed == options.seeds[0]:
                 rows.append(
                     [name, *(said.describe() for said in runs[-1]), final_noise_scale(task)]
                 )
         by_seed.append(runs)
 
-    counts = {"Answers": lambda x: x.answer is not None, "Warnings": lambda x: x.has_warned}
+    counts = {
+        "Answers": lambda x: x.answer is not None,
+        "Warnings": lambda x: x.warning is not None,
+    }
     for title, holds in counts.items():
         cells = (
             ", ".join(str(sum(holds(said[column]) for said in runs)) for runs in by_seed)
@@ -141,7 +152,9 @@ def main() -> None:
         )
         rows.append([f"**{title}**, by seed", *cells, ""])
     file = options.output and options.output / "monitor_answers.md"
-    publish(file, "`python -m benchmarks.monitor_answers`", markdown(rows))
+    listed = "; ".join(f"{what} ({count})" for what, count in sorted(warned.items()))
+    all_warnings = f"Warnings, with their number of seeds: {listed or 'none'}."
+    publish(file, "`python -m benchmarks.monitor_answers`", markdown(rows), all_warnings)
 
 
 if __name__ == "__main__":

@@ -32,7 +32,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
 
-from benchmarks._shared import argument_parser, publish, silence, table_head
+from benchmarks._shared import argument_parser, publish, silence, table_head, table_row
 from lightning_sgd import HardSampleMonitor
 from lightning_sgd.functional.sampling._score_gap import MIN_GAP, score_gap
 from lightning_sgd.study.idx import DEBIAN_FOLDER, read_split
@@ -279,19 +279,19 @@ class Snapshots(HardSampleMonitor):
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Take a snapshot."""
         self.look(trainer, pl_module)
-        self.kept.append((self.scores, self.describe_end(trainer, pl_module)))
+        self.kept.append((self.ranking_scores, self.describe_end(trainer, pl_module)))
 
 
 def findings(data: Images, num_seeds: int, folder: str, texts: Path) -> list[str]:
     """Count how often the message asks to check labels, with seeds and models that its rule was not chosen on."""
     pixels, digits = map(torch.tensor, load_digits(return_X_y=True))
     x, y = (torch.tensor(each).float() for each in make_friedman1(3000, noise=1, random_state=1))
-    regression = TensorDataset((x - x.mean()) / x.std(), ((y - y.mean()) / y.std())[:, None])
+    friedman = TensorDataset((x - x.mean()) / x.std(), ((y - y.mean()) / y.std())[:, None])
     tasks: dict[str, tuple[TensorDataset, Callable[[], Small]]] = {
         "digits": (TensorDataset(pixels.float() / 16, digits), partial(mlp, 64, 10)),
         "Fashion-MNIST": (TensorDataset(*data[-6000:]), partial(mlp, 784, 10)),
         "texts": (read_fortunes(texts), bag_of_words),
-        "regression": (regression, partial(mlp, 10, 1)),
+        "regression": (friedman, partial(mlp, 10, 1)),
     }
     lines = [
         table_head(
@@ -312,6 +312,42 @@ def findings(data: Images, num_seeds: int, folder: str, texts: Path) -> list[str
         found = ", ".join(f"{fmean(precisions[x]):.2f}" for x in (1, 3, 12)) if fraction else "–"
         said = ", ".join(f"{counts[x]}/{num_seeds}" for x in (3, 12))
         lines.append(f"| {task} | {fraction:.0%} | {found} | {said} |")
+    return lines
+
+
+class Gaussian(Small):
+    """Predicts a mean and a log-variance, so that the loss can be negative."""
+
+    def training_step(self, batch: list[Tensor]) -> Tensor:
+        """Return the negative log-likelihood, without its constant."""
+        mean, log_variance = self(batch[0]).chunk(2, dim=1)
+        return ((mean - batch[1]).square() / log_variance.exp() + log_variance).mean() / 2
+
+
+def regression(_data: Images, num_seeds: int, folder: str) -> list[str]:
+    """Rank by the mean loss and by the relative one, after twenty epochs on Friedman's first problem."""
+    x, y = (torch.tensor(each).float() for each in make_friedman1(3000, noise=1, random_state=1))
+    inputs, standardized = (x - x.mean()) / x.std(), (y - y.mean()) / y.std()
+    tasks: dict[str, tuple[Tensor, Callable[[], Small]]] = {
+        "squared error, standardized targets": (standardized, partial(mlp, 10, 1)),
+        "squared error, targets around 14": (y, partial(mlp, 10, 1)),
+        "Gaussian likelihood, below zero": (standardized, lambda: Gaussian(mlp(10, 2).net)),
+    }
+    titles = "mean loss", "relative loss", "group stands out", "gap in mean losses"
+    lines = [table_head("loss", "wrong", *titles)]
+    for (task, (targets, make)), fraction in product(tasks.items(), (0, 0.02, 0.1)):
+        precisions, counts = defaultdict(list), Counter[str]()
+        for seed in range(1, num_seeds + 1):
+            noisy, wrong = corrupted(TensorDataset(inputs, targets[:, None]), fraction, seed)
+            monitor = HardSampleMonitor(save_figure=False)
+            fit(noisy, seed, folder, monitor, make=make, num_epochs=20)
+            for name, scores in (("mean", monitor.scores), ("relative", monitor.ranking_scores)):
+                precisions[name].append(average_precision_score(wrong, scores))
+            counts["relative"] += monitor.findings[0].code == "wrong_labels"
+            counts["mean"] += score_gap(monitor.scores) > MIN_GAP
+        found = (f"{fmean(each):.2f}" if fraction else "–" for each in precisions.values())
+        said = (f"{counts[name]}/{num_seeds}" for name in ("relative", "mean"))
+        lines.append(table_row(task, f"{fraction:.0%}", *found, *said))
     return lines
 
 
@@ -431,7 +467,8 @@ def large(_data: Images, _num_seeds: int, folder: str) -> list[str]:
 def main() -> None:
     """Measure and print."""
     parts: dict[str, Callable[..., list[str]]] = {
-        part.__name__: part for part in (precision, findings, imbalance, overhead, published, large)
+        part.__name__: part
+        for part in (precision, findings, regression, imbalance, overhead, published, large)
     }
     parser = argument_parser(__doc__, output="FOLDER")
     parser.add_argument("--data", default=DEBIAN_FOLDER, help="the folder of Fashion-MNIST")

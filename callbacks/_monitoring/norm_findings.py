@@ -59,6 +59,8 @@ class Clipping(NamedTuple):
         }
         found = [self._judge_short_batches(norms, short, of)] if short else []
         if finding := self._judge_others(_without_spikes(norms, short), index, of):
+            if short and finding.code == "gradient_spikes":
+                finding = replace(finding, summary=f"on other batches, {finding.summary}")
             found.append(finding)
         return [replace(each, values={**each.values, "optimizer": index}) for each in found]
 
@@ -75,15 +77,14 @@ class Clipping(NamedTuple):
         size, full_size = short[worst]
         times = "once" if len(short) == 1 else f"{len(short)} times"
         batch = f"the last batch of an epoch, which has {size} of {full_size} samples"
-        others = norms.spikes.keys() - short.keys()
-        described = describe_spikes(_without_spikes(norms, others))
+        own = _without_spikes(norms, norms.spikes.keys() - short.keys())
         is_clipped = self._is_enough(norms.clip_value or 0.0)
         return Finding(
-            severity="info" if is_clipped or len(short) == 1 else "warning",
+            severity="warning" if _has_severe_spike(own) and not is_clipped else "info",
             code="short_last_batch",
             summary=f"the gradient norm{of} spiked {times} on {batch}.",
             action="Set `drop_last=True` in the training `DataLoader`.",
-            details=f"It {described}.",
+            details=f"It {describe_spikes(own)}.",
             values={"step": worst, "num_spikes": len(short), "batch_size": size},
         )
 

@@ -14,11 +14,18 @@ from lightning_sgd._run.log import reporting
 from lightning_sgd._tensors.batches import leaves
 from lightning_sgd.callbacks._monitoring.origins import Samples, describe_classes, loading
 from lightning_sgd.callbacks.hard_sample_monitor.table import SampleTable
-from lightning_sgd.functional.sampling._score_gap import group_stands_out, hard_classes
+from lightning_sgd.functional.sampling._score_gap import (
+    MIN_GAP,
+    group_stands_out,
+    hard_classes,
+    score_gap,
+)
 
 NUM_NAMED = 3
 MIN_VISITS = 3
 """Before that, a score mostly tells how early in the run a sample came."""
+MIN_RELATIVE = 2.0
+"""Below this relative loss, a gap may just set apart trivial samples, such as the empty rays of a radiance field."""
 
 
 def failed_samples(trainer: Trainer, table: SampleTable) -> tuple[list[int], bool]:
@@ -106,7 +113,7 @@ def _judge_ranking(trainer: Trainer, table: SampleTable) -> list[Finding]:
         values=samples.values,
     )
     hard = hard_classes(table.scores, table.labels)
-    if group_stands_out(table.ranking_scores, table.labels, hard):
+    if _stands_out(table, hard):
         unlabeled = ", as a rare class would too" if table.labels.max() < 0 else ""
         summary = f"some labels may be wrong: a group of samples stands out{unlabeled}."
         hardest = replace(hardest, severity="warning", code="wrong_labels", summary=summary)
@@ -121,6 +128,15 @@ def _judge_ranking(trainer: Trainer, table: SampleTable) -> list[Finding]:
         values={"classes": hard},
     )
     return [hardest, hard_class]
+
+
+def _stands_out(table: SampleTable, hard: list[int]) -> bool:
+    if not table.is_relative:
+        return group_stands_out(table.scores, table.labels, hard)
+    if score_gap(table.ranking_scores, floor=MIN_RELATIVE) > MIN_GAP:
+        return True
+    # A constant in the loss keeps all relative losses near 1.
+    return min(score_gap(table.ranking_scores), score_gap(table.scores)) > MIN_GAP
 
 
 def _describe_losses(table: SampleTable) -> str:

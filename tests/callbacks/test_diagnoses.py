@@ -272,6 +272,40 @@ def test_wrong_targets_under_a_loss_that_falls_steeply(run, tmp_path, loss):
     )
 
 
+class Listed(Model):
+    """Each sample is its own loss, times a factor that falls over the run."""
+
+    def __init__(self, constant, decay):
+        super().__init__()
+        self.constant, self.decay = constant, decay
+
+    def training_step(self, batch):
+        losses = (
+            batch[0] * self.decay**self.global_step
+            + 0 * self.net(batch[0][:, None].expand(-1, 8))[:, 0]
+        )
+        return losses.mean() + self.constant
+
+
+@pytest.mark.parametrize(
+    ("fraction", "constant", "decay", "code"),
+    [
+        (0.6, 0.0, 0.5, "hardest_samples"),
+        (0.05, 0.0, 0.9, "wrong_labels"),
+        (0.05, 100.0, 1.0, "wrong_labels"),
+    ],
+    ids=["trivial samples", "a few far above", "a constant in the loss"],
+)
+def test_a_group_needs_twice_the_typical_loss_or_a_gap_in_the_mean_losses(
+    run, fraction, constant, decay, code
+):
+    torch.manual_seed(0)
+    losses = 0.01 * torch.rand(2048) + (torch.rand(2048) < fraction) * (1 + 0.1 * torch.rand(2048))
+    assert run(
+        Listed(constant, decay), TensorDataset(losses), HardSampleMonitor, size=256
+    ).codes == [code]
+
+
 @pytest.mark.parametrize(("factor", "is_warned"), [(0.001, False), (0.1, True)])
 def test_a_term_of_the_whole_batch_matters_from_one_percent(run, factor, is_warned):
     def balanced(logits, labels):
@@ -472,15 +506,23 @@ def test_the_short_last_batch_of_each_epoch(run, accumulate):
     make = partial(Model, optimizer=partial(SGD, lr=0.01))
     fit = partial(run, size=64, max_epochs=10 * accumulate, accumulate_grad_batches=accumulate)
     result, length = fit(make(), data, TailIndexMonitor), 10 // accumulate
-    finding = result.find("warning", "short_last_batch")
+    finding = result.find("info", "short_last_batch")
     assert "1 of 64 samples" in finding.summary
     assert "drop_last=True" in finding.action
     assert finding.values["step"] % length == length - 1
     assert "gradient_spikes" not in result.codes
     dropped = fit(make(), data, TailIndexMonitor, drop_last=True)
-    assert not dropped.warnings
+    assert len(dropped.findings) == 1
     for each in (result, dropped):  # the mean of 64 bounded gradients is nearly Gaussian
-        assert each.findings[-1].values["alpha"] == pytest.approx(2.0, abs=0.15)
+        assert each.find("ok", "light_tails").values["alpha"] == pytest.approx(2.0, abs=0.15)
+
+
+def test_severe_spikes_of_short_batches_get_a_warning(run):
+    data = blobs(1024 * 3, 1024 * 3 + 1, distance=0.0)
+    model = Model(width=2, optimizer=partial(SGD, lr=0.01))
+    assert run(model, data, TailIndexMonitor, size=1024, max_epochs=6).warnings == [
+        "short_last_batch"
+    ]
 
 
 def test_a_bad_sample_is_not_blamed_on_its_short_batch(run):
