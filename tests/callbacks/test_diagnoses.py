@@ -518,11 +518,12 @@ def test_the_short_last_batch_of_each_epoch(run, accumulate):
 
 
 def test_severe_spikes_of_short_batches_get_a_warning(run):
-    data = blobs(1024 * 3, 1024 * 3 + 1, distance=0.0)
-    model = Model(width=2, optimizer=partial(SGD, lr=0.01))
-    assert run(model, data, TailIndexMonitor, size=1024, max_epochs=6).warnings == [
-        "short_last_batch"
-    ]
+    data = blobs(4096 * 3, 4096 * 3 + 1, distance=0.0)
+    model = Model(width=2, optimizer=partial(SGD, lr=0.0))
+    nn.init.zeros_(model.net[2].weight)  # at the optimum, where a gradient is only noise
+    nn.init.zeros_(model.net[2].bias)
+    result = run(model, data, TailIndexMonitor, size=4096, max_epochs=5)
+    assert result.warnings == ["short_last_batch"]
 
 
 def test_a_bad_sample_is_not_blamed_on_its_short_batch(run):

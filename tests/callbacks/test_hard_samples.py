@@ -788,3 +788,56 @@ def test_the_labels_of_a_cross_entropy_go_before_binary_ones(tmp_path):
     assert (
         torch.load(tmp_path / "hard_samples.pt")["label"].tolist() == dataset().tensors[1].tolist()
     )
+
+
+class Regressor(Witness):
+    def training_step(self, batch, batch_idx):
+        losses = (self.net[2](batch[0].flatten(1))[:, 0] - batch[1] - 20).square()
+        self.seen.append((batch[2], losses.detach().double()))
+        return losses.mean()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.05)
+
+
+def test_a_regression_is_ranked_by_relative_losses_and_resumes_exactly(tmp_path):
+    def run(**resume):
+        torch.manual_seed(0)
+        model, monitor = Regressor(), HardSampleMonitor(save_figure=False)
+        saver = ModelCheckpoint(tmp_path, "{epoch}", save_top_k=-1, enable_version_counter=False)
+        fitter = trainer(
+            tmp_path, callbacks=[monitor, saver], max_epochs=4, enable_checkpointing=True
+        )
+        fitter.fit(model, DataLoader(dataset(), 9), **resume)
+        return model.seen, monitor
+
+    seen, monitor = run()
+    sums, relative, so_far = torch.zeros(NUM).double(), torch.zeros(NUM).double(), []
+    for indices, losses in seen:  # fewer than 256 samples, whose running mean is their mean
+        so_far.append(losses)
+        sums[indices] += losses
+        relative[indices] += losses / torch.cat(so_far).mean()
+    torch.testing.assert_close(monitor.scores, sums.float() / 4)
+    torch.testing.assert_close(monitor.ranking_scores, relative.float() / 4)
+    with (tmp_path / "hard_samples.csv").open() as file:
+        rows = list(csv.DictReader(file))
+    order = relative.argsort(descending=True)
+    assert [int(row["index"]) for row in rows] == order.tolist()
+    assert [float(row["score"]) for row in rows] == pytest.approx(sums[order] / 4, rel=1e-5)
+    assert [float(row["ranking_score"]) for row in rows] == pytest.approx(
+        relative[order] / 4, rel=1e-5
+    )
+
+    file = tmp_path / "epoch=1.ckpt"
+    with pytest.warns(UserWarning, match="exists and is not empty"):
+        assert torch.equal(run(ckpt_path=file)[1].ranking_scores, monitor.ranking_scores)
+
+
+def test_the_mean_losses_of_an_earlier_release_count_relative_to_their_mean():
+    table = SampleTable.empty(3)
+    table.sums += torch.tensor([2.0, 6.0, 0.0])
+    table.counts += torch.tensor([2, 2, 0])
+    assert table.ranking_scores[:2].tolist() == [1.0, 3.0]
+    bits = torch.tensor([0.125]).view(torch.int32).item()
+    table.update(torch.tensor([[7, 2, bits, -1, -1]]))
+    assert table.ranking_scores.tolist() == [0.5, 1.5, 1.0]

@@ -409,3 +409,36 @@ def test_the_startup_checks_name_the_interval_of_a_later_monitor(tmp_path, caplo
         "train for longer",
         "use a larger batch",
     ]
+
+
+@pytest.mark.parametrize("arguments", [{}, {"num_batches": 4}], ids=["steps", "extra passes"])
+@pytest.mark.filterwarnings("ignore:.*exists and is not empty")
+def test_short_batches_and_zero_gradients_resume_exactly(tmp_path, arguments):
+    class Mean(Given):
+        def training_step(self, batch):
+            (weight,) = self.parameters()
+            return (batch @ weight.flatten()).mean() * (self.global_step < 50)
+
+    def fit(**resume):
+        monitor = tail(every_n_steps=20, **arguments)
+        saver = ModelCheckpoint(
+            tmp_path,
+            "{step}",
+            save_top_k=-1,
+            enable_version_counter=False,
+            save_on_train_epoch_end=True,
+        )
+        trainer(monitor, saver, steps=-1, max_epochs=14).fit(
+            Mean(50), DataLoader(rows, 32), **resume
+        )
+        return monitor
+
+    rows = torch.randn(4 * 32 + 1, 50, generator=torch.Generator().manual_seed(0))
+    whole = fit()
+    found = {each.code: each.values for each in whole.findings}
+    assert found["zero_gradients"]["step"] == 50
+    assert found["short_last_batch"]["num_spikes"] == 7  # steps 19, 24, …, 49
+    for step in (25, 55):
+        resumed = fit(ckpt_path=tmp_path / f"step={step}.ckpt")
+        assert resumed.findings == whole.findings
+        assert_equal(resumed.values, whole.values, "the values")
