@@ -141,13 +141,11 @@ def main() -> None:
                 )
         by_seed.append(runs)
 
-    counts = {
-        "Answers": lambda x: x.answer is not None,
-        "Warnings": lambda x: x.warning is not None,
-    }
-    for title, holds in counts.items():
+    for title, field in (("Answers", "answer"), ("Warnings", "warning")):
         cells = (
-            ", ".join(str(sum(holds(said[column]) for said in runs)) for runs in by_seed)
+            ", ".join(
+                str(sum(bool(getattr(said[column], field)) for said in runs)) for runs in by_seed
+            )
             for column in range(len(MONITORS))
         )
         rows.append([f"**{title}**, by seed", *cells, ""])

@@ -320,7 +320,8 @@ class Gaussian(Small):
 
     def training_step(self, batch: list[Tensor]) -> Tensor:
         """Return the negative log-likelihood, without its constant."""
-        mean, log_variance = self(batch[0]).chunk(2, dim=1)
+        outputs: Tensor = self(batch[0])
+        mean, log_variance = outputs.chunk(2, dim=1)
         return ((mean - batch[1]).square() / log_variance.exp() + log_variance).mean() / 2
 
 

@@ -319,6 +319,8 @@ class TailIndexMonitor(StepMonitor):
         )
         if code == "tails_inconclusive":
             return with_advice(finding, f"For more gradients, {self.more_gradients()}.")
+        if code == "moderate_tails":
+            return with_details(finding, f"For a smaller error, {self.more_gradients()}.")
         return finding
 
     def _interpret(self, alpha: float, error: float) -> tuple[str, str]:

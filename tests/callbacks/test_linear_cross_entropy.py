@@ -59,7 +59,7 @@ STEPS = {
     "classes": lambda loss, x, y: loss(x[:, 0], y[:, 0]),
     "class weights": lambda loss, x, y: loss(x[:, 0], y[:, 0], weight=WEIGHT),
     "tokens": lambda loss, x, y: loss(x.flatten(0, 1), y.flatten()),
-    "another ignored index": lambda loss, x, y: loss(x.flatten(0, 1), y.flatten().where(y.flatten() >= 0, 9), ignore_index=9),
+    "ignored class": lambda loss, x, y: loss(x.flatten(0, 1), y.flatten().abs(), ignore_index=100),
     "sum over a count": lambda loss, x, y: loss(x.flatten(0, 1), y.flatten(), reduction="sum") / (y >= 0).sum(),
     "unreduced": lambda loss, x, y: loss(x.flatten(0, 1), y.flatten(), reduction="none").sum() / (y >= 0).sum(),
     "selected tokens": lambda loss, x, y: loss(x[y >= 0], y[y >= 0]),
