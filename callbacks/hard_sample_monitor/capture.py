@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader, IterableDataset, RandomSampler, Sequent
 
 from lightning_sgd._capture import torch_internals as internals
 from lightning_sgd._capture.index_tracer import TracedBatch, tracing
+from lightning_sgd._capture.loss_checks import Problem
 from lightning_sgd._capture.loss_listener import LossListener
 from lightning_sgd._capture.step_scores import StepScores
 from lightning_sgd._capture.transfer import BatchTransfer, around_transfer, has_transfer_hooks
@@ -91,7 +92,7 @@ class LossCapture:
         visits: By number of the batch, what was captured since the owner last emptied it.
         corrections: Likewise, the corrections of all losses before a batch, as in ``LossFactors``.
         problem: Why a batch could not be scored, with a remedy; empty if all were.
-        left_out: What the scores leave out, unless that is negligible.
+        left_out: What the scores leave out, if anything.
         assumed_order: Whether the rows of a batch could not be traced through ``collate_fn``.
     """
 
@@ -101,6 +102,7 @@ class LossCapture:
         self.corrections: dict[int, dict[int | None, float]] = {}
         self._trainer, self.listener = trainer, LossListener(module, None)
         self._has_own_means = False
+        self._has_warned_of_term = False
         self._transfer = BatchTransfer("HardSampleMonitor") if has_transfer_hooks(trainer) else None
         # Two, because Lightning fetches one batch ahead from a loader without a length.
         self._loaded: deque[TracedBatch] = deque(maxlen=2)
@@ -208,9 +210,19 @@ class LossCapture:
             )
         elif found.problem and (found.scores is None or found.fraction > _MAX_LEFT_OUT):
             found.scores, self.problem = None, f"its loss {found.problem.value}"
-        elif found.problem and found.fraction >= _NEGLIGIBLE and not self.left_out:
-            self.left_out = f"{found.fraction:.1%} of the loss"
-            warn_at_user_line(
-                f"HardSampleMonitor's scores leave out {self.left_out}, because a term {found.problem.value}."
-            )
+        elif found.problem and not self._has_warned_of_term:
+            self._note_left_out(found.problem, found.fraction)
         return output
+
+    def _note_left_out(self, problem: Problem, fraction: float) -> None:
+        if fraction >= _NEGLIGIBLE:
+            self._has_warned_of_term = True
+            self.left_out = f"{fraction:.1%} of the loss"
+            warn_at_user_line(
+                f"HardSampleMonitor's scores leave out {self.left_out}, because a term {problem.value}."
+            )
+            return
+        self.left_out = f"less than {_NEGLIGIBLE:.0%} of the loss"
+        # Only a check measures the fraction, which grows as the rest of the loss falls.
+        if (self._trainer.fit_loop.total_batch_idx + 1).bit_count() == 1:
+            self.listener.checks.forget()

@@ -249,7 +249,7 @@ class HardSampleMonitor(Monitor):
             finding = add(finding, f"{scored:.0%} of the samples were scored.")
         if num := table.num_not_finite:
             finding = with_details(finding, f"{num} losses were not finite, and are left out.")
-        if capture is not None and capture.left_out:  # a warning has said so
+        if capture is not None and capture.left_out:
             finding = with_details(finding, f"The scores leave out {capture.left_out}.")
         if capture is not None and capture.assumed_order:
             finding = with_caveat(finding, "Assumes `collate_fn` keeps the order.")

@@ -107,6 +107,10 @@ class LossChecks:
             self._period, self._verdicts = period, {}
         return not self._verdicts
 
+    def forget(self) -> None:
+        """Make a check due in the next step."""
+        self._verdicts = {}
+
     def verdict(
         self,
         loss: Tensor,

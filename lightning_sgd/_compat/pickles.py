@@ -118,12 +118,15 @@ def _recorder(old: Any) -> object:
 def _gradient_norms(old: Any) -> GradientNorms:
     """Move the norms out of the window, which used to keep them."""
     norms = GradientNorms()
-    if (window := old.recorder) is not None:
-        for name in ("histories", "_steps", "_squares", "_is_sliced"):
-            setattr(norms, name, _take(window, name, getattr(norms, name)))
-        for name in ("stride", "num_steps", "num_recorded"):
-            setattr(norms, name, getattr(window, name))
-        vars(window).update(_staged={}, _stepped={})
+    if (window := old.recorder) is None:
+        return norms
+    moved = {
+        name: _take(window, name, None)
+        for name in ("histories", "_steps", "_squares", "_is_sliced")
+    }
+    counts = {name: getattr(window, name) for name in ("stride", "num_steps", "num_recorded")}
+    _assign(norms, {name: x for name, x in (moved | counts).items() if x is not None})
+    _assign(window, {"_staged": {}, "_stepped": {}})  # their entries had the norms too
     return norms
 
 

@@ -306,8 +306,10 @@ def test_a_group_needs_twice_the_typical_loss_or_a_gap_in_the_mean_losses(
     ).codes == [code]
 
 
-@pytest.mark.parametrize(("factor", "is_warned"), [(0.001, False), (0.1, True)])
+@pytest.mark.parametrize(("factor", "is_warned"), [(0.001, False), (0.01, True), (0.1, True)])
 def test_a_term_of_the_whole_batch_matters_from_one_percent(run, factor, is_warned):
+    """The cross-entropy falls from 1.4 to below 1, so that the second factor matters only later."""
+
     def balanced(logits, labels):
         loads = logits.softmax(1).mean(0)
         return functional.cross_entropy(logits, labels) + factor * 4 * loads.square().sum()
@@ -315,7 +317,8 @@ def test_a_term_of_the_whole_batch_matters_from_one_percent(run, factor, is_warn
     expected = pytest.warns(UserWarning, match=r"leave out \d\.\d%") if is_warned else nullcontext()
     with expected:
         result = run(Model(balanced), blobs(64, 64, 64, 64), HardSampleMonitor)
-    assert ("leave out" in result.find("info", "hardest_samples").details) == is_warned
+    details = result.find("info", "hardest_samples").details
+    assert ("leave out less than 1% of the loss" in details) != is_warned
 
 
 def normalized():

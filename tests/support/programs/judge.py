@@ -241,7 +241,9 @@ def compare_monitor(program, monitor, messages, steps, batches, hidden):
     rows = [i for i in defined if not scores[i].isnan()]
     # After a warning, a score may lack visits, and the terms that a warning has named.
     counts = monitor._table.counts.tolist() if messages else list(map(len, visits))
-    lacks_terms = any("% of the loss" in each for each in messages)
+    # Terms below 1% are mentioned without a warning.
+    said = [*messages, *(finding.details for finding in monitor.findings)]
+    lacks_terms = any("% of the loss" in each for each in said)
     readings = [
         nearest_means(scores[rows], [(visits[i], counts[i]) for i in rows], dropped, program)
         for dropped in subsets(range(len(program.terms) * lacks_terms))
@@ -252,7 +254,7 @@ def compare_monitor(program, monitor, messages, steps, batches, hidden):
         return Verdict(WRONG, reason, "\n".join([*messages, compare(scores[rows], readings[0][0])]))
     if messages or rows != defined:
         return Verdict(DECLINED, messages[0] if messages else "NaN scores, and no warning")
-    return Verdict(RIGHT)
+    return Verdict(DECLINED, "a negligible term is left out") if lacks_terms else Verdict(RIGHT)
 
 
 def subsets(items):
