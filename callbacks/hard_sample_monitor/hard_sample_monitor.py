@@ -121,7 +121,7 @@ class HardSampleMonitor(Monitor):
 
     @property
     def ranking_scores(self) -> Tensor:
-        """What the samples are ranked by: :attr:`scores` for a loss over classes, and else the mean relative loss."""
+        """What the samples are ranked by, which is the mean loss for a classifier, and else the mean relative loss."""
         self.fetch_results()
         return self._table.ranking_scores
 
