@@ -219,8 +219,7 @@ class TailIndexMonitor(StepMonitor):
 
     def _conclude(self, trainer: Trainer, pl_module: LightningModule) -> tuple[list[Finding], str]:
         """Include the steps since the last measurement."""
-        if self._norms.num_pending:
-            self._norms.update(trainer)
+        self._norms.update(trainer)
         findings, files = super()._conclude(trainer, pl_module)
         return self._with_norms(findings, trainer), files
 

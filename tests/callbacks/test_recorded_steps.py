@@ -283,6 +283,13 @@ def test_spikes_are_reported_with_their_steps_and_a_threshold(caplog):
     assert "Set `gradient_clip_val=2`" in caplog.text
 
 
+def test_tails_with_an_index_below_the_moderate_range_are_not_called_moderate():
+    windows = torch.tensor(levy_stable.rvs(1.4, 0, size=(30, 64, 4), random_state=0)).float()
+    estimates = (successive_tail_index(x, torch.Generator().manual_seed(0)) for x in windows)
+    codes = {tail()._interpret(*each)[1] for each in estimates}
+    assert codes == {"heavy_tails", "tails_inconclusive"}
+
+
 def test_an_estimate_far_from_any_tail_index_is_not_logged():
     rows = torch.tensor([1.0, 0.0, 0.0, 0.999]).repeat(4)[:, None] + 5  # differences cancel
     run = trainer(monitor := tail(), steps=16)

@@ -60,6 +60,8 @@ class GradientNorms(OptimizerReader[_Squares]):
 
     def update(self, trainer: Trainer) -> None:
         """Add the steps since the last call to ``histories``; a collective."""
+        if not self._steps:
+            return
         squares = gather(self._pending(trainer.strategy.root_device), trainer.world_size)
         self._enter(squares.sum(0) if self._is_sliced else squares.amax(0))
 
