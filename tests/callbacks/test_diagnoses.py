@@ -273,28 +273,25 @@ def test_wrong_targets_under_a_loss_that_falls_steeply(run, tmp_path, loss):
 
 
 class Listed(Model):
-    """Each sample is its own loss, times a factor that falls over the run."""
+    """The loss of a sample is its value plus a constant, times a factor that falls over the run."""
 
     def __init__(self, constant, decay):
         super().__init__()
         self.constant, self.decay = constant, decay
 
     def training_step(self, batch):
-        losses = (
-            batch[0] * self.decay**self.global_step
-            + 0 * self.net(batch[0][:, None].expand(-1, 8))[:, 0]
-        )
-        return losses.mean() + self.constant
+        zeros = 0 * self.net(batch[0][:, None].expand(-1, 8))[:, 0]
+        return ((batch[0] + self.constant) * self.decay**self.global_step + zeros).mean()
 
 
 @pytest.mark.parametrize(
     ("fraction", "constant", "decay", "code"),
     [
-        (0.6, 0.0, 0.5, "hardest_samples"),
+        (0.3, 1.0, 0.5, "hardest_samples"),
         (0.05, 0.0, 0.9, "wrong_labels"),
         (0.05, 100.0, 1.0, "wrong_labels"),
     ],
-    ids=["trivial samples", "a few far above", "a constant in the loss"],
+    ids=["many slightly above", "a few far above", "a constant in the loss"],
 )
 def test_a_group_needs_twice_the_typical_loss_or_a_gap_in_the_mean_losses(
     run, fraction, constant, decay, code
@@ -589,6 +586,15 @@ def test_skipped_steps_are_no_zero_gradients(run):
     data.tensors[1][32 * 30 :] = math.nan
     result = run(Skipping(squared, 1), data, TailIndexMonitor, max_epochs=1, shuffle=False)
     assert "zero_gradients" not in result.codes
+
+
+def test_skipped_steps_do_not_end_a_streak_of_zeros(run):
+    class Both(Dying):
+        def training_step(self, batch):
+            return super().training_step(batch) if self.global_step % 5 else None
+
+    result = run(Both(0), plane(), TailIndexMonitor, max_steps=30)
+    assert result.find("warning", "zero_gradients").values["step"] == 1
 
 
 def test_a_sparse_gradient_that_the_recorded_coordinates_miss_is_not_zero(run):
