@@ -287,7 +287,7 @@ class Listed(Model):
 @pytest.mark.parametrize(
     ("fraction", "constant", "decay", "code"),
     [
-        (0.3, 1.0, 0.5, "hardest_samples"),
+        (0.3, 3.0, 0.9, "hardest_samples"),
         (0.05, 0.0, 0.9, "wrong_labels"),
         (0.05, 100.0, 1.0, "wrong_labels"),
     ],
