@@ -141,7 +141,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
     _pools_passes = True
     _recorder: NoiseRecorder | Collected
     _rule: _Rule = None
-    _has_gradient = False  # whether a measurement of zero has missed an entry of `grad`
+    _has_gradient = False  # whether the last measurement was zero although `grad` was not
 
     def __init__(
         self,

@@ -206,7 +206,6 @@ class SingleStep(Collected):
         """Raise if a step has only one gradient."""
         assert self.collector.steps is not None
         self.collector.steps.refuse_single_gradients(trainer)
-        self._awaited = None
 
     def remedy(self, can_take_passes: bool) -> str:
         """Name the source whose sample can grow."""

@@ -234,6 +234,8 @@ class GradientMonitor(Monitor):
             self._unsupported = "DeepSpeed scales and keeps the gradients itself; use `ddp`"
             return
         self.refuse_shards(pl_module)
+        if self._recorder.collector is not None:  # that of a shallow copy asks the original monitor
+            self._recorder = self._make_collected(self._recorder.reason)
         self._recorder.prepare(trainer)
         self.schedule.sizes = self._recorder.sizes(trainer.world_size)
         self.collector = self.collector.shared(trainer)

@@ -17,6 +17,7 @@ from lightning_sgd._capture import torch_internals as internals
 from lightning_sgd._capture.index_tracer import TracedBatch, tracing
 from lightning_sgd._capture.loss_checks import Problem
 from lightning_sgd._capture.loss_listener import LossListener
+from lightning_sgd._capture.loss_recorder import OTHER_CLASSES
 from lightning_sgd._capture.step_scores import StepScores
 from lightning_sgd._capture.transfer import BatchTransfer, around_transfer, has_transfer_hooks
 from lightning_sgd._inputs.validation import warn_at_user_line
@@ -40,8 +41,6 @@ _MAX_LEFT_OUT = 0.5
 """Largest fraction of the loss without which scores are still given, with a warning."""
 _NEGLIGIBLE = 0.01
 """Fraction of the loss that the scores may leave out without a warning."""
-OTHER_CLASSES = -2
-"""In place of a label: the loss is over classes, but not over one per sample, as for tokens or soft labels."""
 
 
 class Visits(NamedTuple):

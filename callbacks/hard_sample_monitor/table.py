@@ -12,9 +12,10 @@ from lightning.pytorch import Trainer
 from torch import Tensor
 
 from lightning_sgd._capture.batch_rows import UNKNOWN
+from lightning_sgd._capture.loss_recorder import OTHER_CLASSES
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd._tensors.distributed import gather, reduce_max
-from lightning_sgd.callbacks.hard_sample_monitor.capture import OTHER_CLASSES, Visits
+from lightning_sgd.callbacks.hard_sample_monitor.capture import Visits
 from lightning_sgd.functional.sampling._relative_losses import RunningLoss
 
 if TYPE_CHECKING:

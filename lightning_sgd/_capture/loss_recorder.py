@@ -54,6 +54,8 @@ ScoreName: TypeAlias = Literal[
 ScoreFunction: TypeAlias = Callable[[Any, Tensor], Tensor]
 
 LOSS_SCORES = ("loss", "rho", "loss_per_token")
+OTHER_CLASSES = -2
+"""In place of a label: the loss is over classes, but not over one per sample, as for tokens or soft labels."""
 _TOTALS = frozenset({torch.sum, torch.mean, Tensor.sum, Tensor.mean})
 _ARITHMETIC = frozenset(
     getattr(Tensor, form.format(name))
@@ -176,7 +178,8 @@ class LossRecorder:
             return
         self.has_classes = True
         # As far as the bookkeeping goes, it is a cross-entropy with the features in place of the logits.
-        entropy, operands = functional.cross_entropy, (features, target)
+        entropy = functional.cross_entropy
+        operands = features, target
         ignored = -100 if kwargs["ignore_index"] is None else kwargs["ignore_index"]
         settings = {
             "weight": kwargs["weight"],
@@ -444,7 +447,7 @@ class LossRecorder:
             return None
         ids, flat = self.trace.owners.ids(targets), targets.detach().flatten()
         pairs = functional.pad(outputs.reshape(-1, 1), (1, 0), value=threshold)
-        labels = flat.long().where((flat == 0) | (flat == 1), -1)
+        labels = flat.long().where((flat == 0) | (flat == 1), OTHER_CLASSES)
         return self._classified(
             functional.nll_loss, (pairs, labels), None if ids is None else ids.flatten()
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import pickle
 
 import numpy as np
@@ -570,3 +571,12 @@ def test_a_sketch_has_the_norms_of_whole_gradients(tmp_path, source):
     assert rows[0].shape[1] < 1000 < rows[1].shape[1]
     gram, exact = (each @ each.T for each in rows)
     assert (gram - exact).abs().max() < 0.25 * exact.abs().max()
+
+
+def test_a_shallow_copy_of_a_monitor_follows_its_own_run(tmp_path):
+    monitor = copy.copy(Sampler(every_n_steps=100, source="microbatches"))
+    run = trainer(
+        tmp_path, callbacks=[monitor], max_steps=3, max_epochs=-1, accumulate_grad_batches=2
+    )
+    run.fit(Regression(sgd), batches())
+    assert [sample.step for sample in monitor.samples] == [0, 2]

@@ -841,3 +841,14 @@ def test_the_mean_losses_of_an_earlier_release_count_relative_to_their_mean():
     bits = torch.tensor([0.125]).view(torch.int32).item()
     table.update(torch.tensor([[7, 2, bits, -1, -1]]))
     assert table.ranking_scores.tolist() == [0.5, 1.5, 1.0]
+
+
+def test_soft_binary_targets_keep_the_mean_loss_and_are_no_labels(tmp_path):
+    class Soft(Witness):
+        def loss(self, logits, labels):
+            return functional.binary_cross_entropy_with_logits(logits[:, 0], 0.1 + 0.3 * labels)
+
+    monitor = HardSampleMonitor(save_figure=False)
+    trainer(tmp_path, callbacks=[monitor], max_epochs=2).fit(Soft(), DataLoader(dataset(), 9))
+    assert torch.equal(monitor.ranking_scores, monitor.scores)
+    assert torch.load(tmp_path / "hard_samples.pt")["label"].tolist() == [-1] * NUM
