@@ -1,5 +1,5 @@
-# The cost of the period and that of the bits, on four ranks, for models other than transformers.
-# Every row has the learning rate that is best for DDP.
+# The loss of each headline strategy on four ranks, for models other than transformers.
+# Every row has the learning rate that is best for DDP. SGD needs no compensation, so it has no compensated gossip.
 config: ../../lightning_sgd/study/workloads/mlp.yaml
 validation_metric: val/loss
 test_metric: test/loss
@@ -36,6 +36,28 @@ methods:
       trainer.strategy:
         class_path: LocalSGDStrategy
         init_args: {period: 4, compression: int1, lr_compensation: true, start_method: fork}
+  CNN; gossip:
+    like: CNN; DDP
+    control: CNN; DDP
+    overrides: &gossip
+      trainer.strategy: gossip_pga_fork
+  CNN; overlap:
+    like: CNN; DDP
+    control: CNN; DDP
+    overrides: &overlap
+      trainer.strategy: overlap_local_sgd_fork
+  CNN; overlap, int2:
+    like: CNN; DDP
+    control: CNN; DDP
+    overrides: &overlap_int2
+      trainer.strategy: overlap_local_sgd_int2_fork
+  CNN; Byzantine:
+    like: CNN; DDP
+    control: CNN; DDP
+    overrides: &byzantine
+      trainer.strategy:
+        class_path: ByzantineStrategy
+        init_args: {num_byzantine: 1, start_method: fork}
 
   LSTM; DDP:
     overrides:
@@ -49,6 +71,15 @@ methods:
   LSTM; uncompressed: {like: LSTM; DDP, control: LSTM; DDP, overrides: *uncompressed}
   LSTM; int2: {like: LSTM; DDP, control: LSTM; DDP, overrides: *int2}
   LSTM; int1: {like: LSTM; DDP, control: LSTM; DDP, overrides: *int1}
+  LSTM; gossip: {like: LSTM; DDP, control: LSTM; DDP, overrides: *gossip}
+  LSTM; gossip, compensated:
+    like: LSTM; DDP
+    control: LSTM; DDP
+    overrides: &gossip_compensated
+      trainer.strategy: gossip_pga_compensated_fork
+  LSTM; overlap: {like: LSTM; DDP, control: LSTM; DDP, overrides: *overlap}
+  LSTM; overlap, int2: {like: LSTM; DDP, control: LSTM; DDP, overrides: *overlap_int2}
+  LSTM; Byzantine: {like: LSTM; DDP, control: LSTM; DDP, overrides: *byzantine}
 
   MLP; DDP:
     overrides:
@@ -68,6 +99,11 @@ methods:
       trainer.strategy:
         class_path: LocalSGDStrategy
         init_args: {period: 4, compression: int2, start_method: fork}
+  MLP; gossip: {like: MLP; DDP, control: MLP; DDP, overrides: *gossip}
+  MLP; gossip, compensated: {like: MLP; DDP, control: MLP; DDP, overrides: *gossip_compensated}
+  MLP; overlap: {like: MLP; DDP, control: MLP; DDP, overrides: *overlap}
+  MLP; overlap, int2: {like: MLP; DDP, control: MLP; DDP, overrides: *overlap_int2}
+  MLP; Byzantine: {like: MLP; DDP, control: MLP; DDP, overrides: *byzantine}
 
   Factorization; DDP:
     overrides:
@@ -82,6 +118,11 @@ methods:
   Factorization; int2: {like: Factorization; DDP, control: Factorization; DDP, overrides: *int2}
   Factorization; int1: {like: Factorization; DDP, control: Factorization; DDP, overrides: *int1}
   Factorization; int2, uncompensated: {like: Factorization; DDP, control: Factorization; DDP, overrides: *uncompensated}
+  Factorization; gossip: {like: Factorization; DDP, control: Factorization; DDP, overrides: *gossip}
+  Factorization; gossip, compensated: {like: Factorization; DDP, control: Factorization; DDP, overrides: *gossip_compensated}
+  Factorization; overlap: {like: Factorization; DDP, control: Factorization; DDP, overrides: *overlap}
+  Factorization; overlap, int2: {like: Factorization; DDP, control: Factorization; DDP, overrides: *overlap_int2}
+  Factorization; Byzantine: {like: Factorization; DDP, control: Factorization; DDP, overrides: *byzantine}
 
   Regression; DDP:
     overrides:
@@ -95,3 +136,7 @@ methods:
   Regression; uncompressed: {like: Regression; DDP, control: Regression; DDP, overrides: *uncompressed}
   Regression; int2: {like: Regression; DDP, control: Regression; DDP, overrides: *int2}
   Regression; int1: {like: Regression; DDP, control: Regression; DDP, overrides: *int1}
+  Regression; gossip: {like: Regression; DDP, control: Regression; DDP, overrides: *gossip}
+  Regression; overlap: {like: Regression; DDP, control: Regression; DDP, overrides: *overlap}
+  Regression; overlap, int2: {like: Regression; DDP, control: Regression; DDP, overrides: *overlap_int2}
+  Regression; Byzantine: {like: Regression; DDP, control: Regression; DDP, overrides: *byzantine}
