@@ -60,11 +60,6 @@ OWN_ROWS = {
     ),
 }
 """Monitors that have a guide instead of a card: its name, their summary and their keywords."""
-OUTDATED_ROWS = {
-    "results/study_strategies.md": "Local SGD, int2|DDP with SGD",
-    "results/study_text_strategies.md": "(Overlap|Local SGD)(?!.*compensated)",
-}
-"""Rows that an earlier rounding produced, and their controls. Delete an entry after repeating its study."""
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -353,8 +348,6 @@ def refreshed(page: Path) -> str:
         opening, source, closing = match.groups()
         generate = GENERATED.get(source)
         text = generate() if generate else (page.parent / source).read_text(encoding="utf-8")
-        if source in OUTDATED_ROWS:
-            text = re.sub(rf"^\| (?:{OUTDATED_ROWS[source]}).*\n", "", text, flags=re.M)
         return f"{opening}\n{text.strip()}\n\n{closing}"
 
     return INCLUDE.sub(fill, page.read_text(encoding="utf-8"))

@@ -96,23 +96,3 @@ methods:
   One-shot averaging, skewed: {<<: *retuned, like: One-shot averaging, tune: *lowest}
   Local SGD with drift correction, skewed: {<<: *retuned, like: Local SGD with drift correction}
   Gossip-PGA with drift correction, skewed: {<<: *retuned, like: Gossip-PGA with drift correction, tune: *rates}
-
-  # At the learning rate of their control.
-  Local SGD, int2:
-    like: DDP
-    control: DDP
-    overrides: &int2
-      trainer.strategy:
-        class_path: LocalSGDStrategy
-        init_args: {period: 4, compression: int2, start_method: fork}
-  Local SGD, int2, compensated: {like: DDP, control: DDP, overrides: &named {trainer.strategy: local_sgd_int2_fork}}
-  Local SGD, int2, skewed: {like: "DDP, skewed", control: "DDP, skewed", overrides: *int2}
-  Local SGD, int2, compensated, skewed: {like: "DDP, skewed", control: "DDP, skewed", overrides: *named}
-  DDP with SGD:
-    overrides:
-      trainer.strategy: ddp_fork
-      optimizer: {class_path: SGD, init_args: {momentum: 0.9}}
-    tune: {optimizer.lr: [0.1, 0.2, 0.4]}
-  Local SGD, int2, with SGD: {like: DDP with SGD, control: DDP with SGD, overrides: *named}
-  DDP with SGD, skewed: {like: DDP with SGD, overrides: *skewed}
-  Local SGD, int2, with SGD, skewed: {like: "DDP with SGD, skewed", control: "DDP with SGD, skewed", overrides: *named}

@@ -1,5 +1,4 @@
-# Loss against bytes on four ranks, on the language model. The learning rates are fixed, and
-# all but that of Local SGD with int4 are DDP's.
+# Loss against bytes on four ranks, on the language model. Every row has DDP's learning rate.
 config: ../workloads/text.yaml
 validation_metric: val/loss
 test_metric: test/loss
@@ -19,25 +18,6 @@ methods:
       trainer.strategy:
         class_path: lightning_sgd.study._power_sgd._PowerSGD
         init_args: {start_method: fork}
-  Local SGD:
-    control: DDP
-    overrides:
-      trainer.strategy:
-        class_path: LocalSGDStrategy
-        init_args: {period: 4, compression: int4, start_method: fork}
-      optimizer.lr: 0.028
-  Overlap-Local-SGD:
-    control: DDP
-    overrides:
-      trainer.strategy:
-        class_path: OverlapLocalSGDStrategy
-        init_args: {outer_optimizer: delayed_average, period: 4, fragments: 4, compression: int4, start_method: fork}
-  Local SGD, int2:
-    control: DDP
-    overrides:
-      trainer.strategy:
-        class_path: LocalSGDStrategy
-        init_args: {period: 4, compression: int2, start_method: fork}
   Local SGD, int2, compensated:
     control: DDP
     overrides: {trainer.strategy: local_sgd_int2_fork}
