@@ -17,7 +17,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr $(CORES) + 1)
 
 .DEFAULT_GOAL := help
-.PHONY: help fast-venv demo elastic finetune tables check test test-rest test-all test-cpu test-devices test-standalone test-gpu matrix fuzz fuzz-noise fuzz-strategies lint docs oldest newest ecosystem trackers bench netlab netlab-advice netlab-text netlab-transformer bench-elastic examples defaults study reproduce build try-wheel installs constraints clean
+.PHONY: help fast-venv demo elastic finetune tables check test test-rest test-all test-cpu test-devices test-standalone test-gpu matrix fuzz fuzz-noise fuzz-strategies lint docs oldest newest ecosystem trackers bench netlab netlab-advice netlab-latency netlab-text netlab-transformer bench-elastic examples defaults study reproduce build try-wheel installs constraints clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -217,6 +217,9 @@ netlab: $(VENV)/.dev ## Compare strategies on hosts with slow links, in network 
 netlab-advice: $(VENV)/.dev ## Follow CommunicationMonitor's advice on 2 hosts at three rates (Linux, root), 20 minutes
 	$(BIN)/python -m benchmarks.netlab.advice
 	$(BIN)/python -m benchmarks.netlab.advice.payloads
+
+netlab-latency: $(VENV)/.dev ## Time gossip and Local SGD on 8 hosts at 20 ms, with stragglers (Linux, root), a quarter of an hour
+	$(BIN)/python -m benchmarks.netlab.latency
 
 netlab-text: $(VENV)/.dev ## Measure distilgpt2's time to DDP's loss on 2 hosts with slow links (Linux, root), half an hour
 	$(BIN)/lightning-sgd study benchmarks/studies/distilgpt2_schedules.yaml

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 import lightning_sgd
-from benchmarks._shared import argument_parser, publish, silence, table_head
+from benchmarks._shared import argument_parser, command, publish, silence, table_head, table_row
 from benchmarks.pretrained.measure import Cost, measure
 from benchmarks.pretrained.noise import NUM_STEPS, overhead
 from benchmarks.pretrained.workloads import WORKLOADS, FineTune
@@ -25,11 +25,9 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "AdversarialTraining": {"attack": lightning_sgd.LpAttack("linf", 4 / 255, steps=1)},
     "BatchSizeDoubling": {"every_n_steps": 8},
     "BiasedSGDLR": {"problem": lightning_sgd.BiasedSGDProblem(m=1.0, L=1e3, G2=1.0), "U0": 1.0},
-    "CriticalBatchSizeMonitor": {"source": "extra"},
     "DiminishingLR": {"mu": 1.0, "L": 1e3},
     "MLBFGS": {"curvature_every_n_steps": 4},
     "PrioritySampling": {"warmup_epochs": 0},
-    "TailIndexMonitor": {"source": "extra"},
     "WeightRescaling": {"every_n_steps": 8},
 }
 """Required arguments, and what takes effect in so short a run. Everything else is at its default."""
@@ -92,9 +90,14 @@ def compare(module: FineTune, names: list[str], num_ranks: int, num_steps: int) 
             print(f"{label}: {cost}")
             yield f"| {label} | not applicable | | | | |"
             continue
-        fields = ("step_seconds", "run_seconds", "peak_bytes", "checkpoint_bytes")
-        ratios = (f"{getattr(cost, field) / getattr(plain, field):.2f}×" for field in fields)
-        yield f"| {label} | {' | '.join(ratios)} | {sent(cost)} |"
+        yield table_row(
+            label,
+            f"{cost.step_seconds / plain.step_seconds:.2f}×",
+            f"{cost.run_seconds / plain.run_seconds:.2f}×",
+            f"{(cost.peak_bytes - plain.peak_bytes) / 1e6:+.0f} MB",
+            f"{(cost.checkpoint_bytes - plain.checkpoint_bytes) / 1e6:+.1f} MB",
+            sent(cost),
+        )
 
 
 def main() -> None:
@@ -140,7 +143,7 @@ def main() -> None:
                 lines.append(line)
             lines.append("")
         name = f"pretrained_{model}{'_overhead' if args.overhead else ''}.md"
-        publish(args.output and args.output / name, "\n".join(lines))
+        publish(args.output and args.output / name, command(), "\n".join(lines))
         gc.unfreeze()
         del module, tables
         gc.collect()  # or the next model's peak would include this one

@@ -1,7 +1,7 @@
 """Fine-tune the last three blocks of distilgpt2 on Python's language reference, within minutes on a CPU.
 
 Two shortcuts save computation and change no traffic: the output of the frozen blocks is cached, and the softmax covers
-only the tokens that occur in the text.
+only the tokens that occur in the text. :class:`WholeModel` has neither, and serves for timing.
 """
 
 import hashlib
@@ -79,6 +79,22 @@ class UpperBlocks(Classifier):
         """Map frozen features to logits over the text's vocabulary."""
         hidden = self.net(inputs_embeds=inputs).last_hidden_state
         return nn.functional.linear(hidden, self.net.wte.weight)
+
+
+class WholeModel(Classifier):
+    """The same trainable weights as :class:`UpperBlocks`, with the frozen blocks and the whole vocabulary."""
+
+    net: Any
+
+    def __init__(self) -> None:
+        model = pretrained().train()
+        for frozen in (model.wte, model.wpe, model.h[:NUM_FROZEN]):
+            frozen.requires_grad_(False)
+        super().__init__(model)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        """Map tokens to logits."""
+        return nn.functional.linear(self.net(inputs).last_hidden_state, self.net.wte.weight)
 
 
 class FrozenFeatures(LightningDataModule):

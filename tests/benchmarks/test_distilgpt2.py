@@ -33,3 +33,15 @@ def test_the_logits_are_those_of_the_whole_model(workload):
     assert sorted(rows) == list(range(40))
     # DDP would send buffers in every step, which would inflate its bytes.
     assert not list(model.buffers())
+
+
+def test_the_timed_model_is_whole_and_trains_the_weights_of_the_study(workload):
+    module, whole, tokens = workload
+    model = module.WholeModel()
+    torch.testing.assert_close(model(tokens[:2]), whole(tokens[:2]).logits)
+    timed, studied = (
+        [param for param in each.parameters() if param.requires_grad]
+        for each in (model, module.UpperBlocks())
+    )
+    torch.testing.assert_close(timed, studied, rtol=0, atol=0)
+    assert not list(model.buffers())

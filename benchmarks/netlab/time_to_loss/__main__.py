@@ -13,7 +13,7 @@ from pathlib import Path
 from benchmarks._shared import argument_parser, machine
 from benchmarks.netlab.launch import node_command, run_nodes
 from benchmarks.netlab.network import Network, running, why_not
-from benchmarks.studies.distilgpt2 import frozen_features, pretrained
+from benchmarks.studies.distilgpt2 import pretrained, sequences
 
 from .report import NUM_HOSTS, Row, step_table, steps_by_seed, time_table
 
@@ -58,7 +58,7 @@ def main() -> None:
     steps = steps_by_seed(json.loads(args.study.read_text(encoding="utf-8"))["runs"])
     # Fill the caches for the hosts.
     pretrained()
-    frozen_features()
+    sequences()
     # Exit through the `with`, which removes the network.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("Ended by SIGTERM."))
     args.output.mkdir(parents=True, exist_ok=True)

@@ -16,10 +16,11 @@ from lightning.pytorch.strategies import DDPStrategy, Strategy, StrategyRegistry
 from torch._C._distributed_c10d import GradBucket
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader, TensorDataset
 
 from benchmarks.netlab.counters import read
 from benchmarks.netlab.network import INTERFACE
-from benchmarks.studies.distilgpt2 import FrozenFeatures, UpperBlocks
+from benchmarks.studies.distilgpt2 import WholeModel, sequences
 from lightning_sgd import LocalSGDStrategy
 from lightning_sgd.study._power_sgd import _PowerSGD
 from lightning_sgd.study.models import WarmupCosine
@@ -60,8 +61,13 @@ CONTENDERS: dict[str, Callable[[], Strategy]] = {
 }
 
 
-class Model(UpperBlocks):
-    """The study's model, with its optimizer."""
+class Model(WholeModel):
+    """The study's model without its shortcuts, with its data and optimizer."""
+
+    def train_dataloader(self) -> DataLoader[Any]:
+        """Return batches of tokens and next tokens."""
+        dataset = TensorDataset(sequences()[:, :-1], sequences()[:, 1:])
+        return DataLoader(dataset, BATCH_SIZE, shuffle=True, drop_last=True)
 
     def configure_optimizers(self) -> Any:
         """Return AdamW and the cosine schedule."""
@@ -106,7 +112,7 @@ def time_steps(strategy: Strategy, num_steps: int) -> dict[str, float]:
         callbacks=[clock := Clock()],
         barebones=True,
     )
-    trainer.fit(Model(), datamodule=FrozenFeatures(BATCH_SIZE))
+    trainer.fit(Model())
     readings = torch.tensor(clock.readings, dtype=torch.float64)
     dist.all_reduce(readings)
     readings /= NUM_HOSTS

@@ -1,0 +1,1 @@
+"""Step times and losses on eight hosts, where latency bounds the step."""

@@ -1,0 +1,97 @@
+"""Time the strategies on eight hosts with 20 ms of latency and no limit on bandwidth, with and without stragglers.
+
+sudo python -m benchmarks.netlab.latency
+"""
+
+import json
+import os
+import signal
+import sys
+import tempfile
+from pathlib import Path
+from statistics import fmean
+from typing import TypeAlias
+
+import torch
+
+from benchmarks._shared import argument_parser, markdown, publish, silence
+from benchmarks.netlab.launch import node_command, run_nodes
+from benchmarks.netlab.network import Network, running, why_not
+
+from .training import NUM_HOSTS, STRAGGLERS, WARM_UP, train
+
+LATENCY, MTU = 0.02, 32_000
+LEARNING_RATES = (0.002, 0.004, 0.008, 0.016, 0.032, 0.064)
+Results: TypeAlias = dict[str, dict[str, float]]
+"""The step time and the loss, by strategy."""
+
+
+def best_learning_rate(num_steps: int) -> float:
+    """Tune on validation data in one process, which computes DDP's gradients."""
+
+    def validation_loss(lr: float) -> float:
+        model, data = train(lr, 0, num_steps)
+        return model.loss_on(data.val_dataloader())
+
+    return min(LEARNING_RATES, key=validation_loss)
+
+
+def measure(straggler: str, lr: float, seed: int, num_steps: int, time_limit: float) -> Results:
+    """Train with every strategy, under one kind of straggler."""
+    network = Network(f"sgdlab{os.getpid()}", NUM_HOSTS, LATENCY, mtu=MTU)
+    with tempfile.TemporaryDirectory() as folder, running(network, None):
+        file = Path(folder, "results.json")
+        options = [str(each) for each in (file, straggler, lr, seed, num_steps)]
+        worker = f"{__package__}.worker"
+        nodes = [node_command(network, index, options, worker) for index in range(NUM_HOSTS)]
+        run_nodes(nodes, Path(folder), time_limit)
+        results: Results = json.loads(file.read_text(encoding="utf-8"))
+    return results
+
+
+def table(columns: dict[str, Results]) -> str:
+    """Tabulate the step times by kind of straggler, and the mean loss, which does not depend on the timing."""
+
+    def step(results: Results, name: str) -> str:
+        own = results[name]["step_seconds"]
+        return f"{1e3 * own:.0f} ms ({results['DDP']['step_seconds'] / own:.2f}×)"
+
+    def loss(name: str) -> float:
+        return fmean(results[name]["loss"] for results in columns.values())
+
+    rows = [["Strategy", *columns, "Test loss"]]
+    for name in next(iter(columns.values())):
+        steps = (step(results, name) for results in columns.values())
+        gap = f"{loss(name) / loss('DDP') - 1:+.1%}".replace("-", "−")
+        rows.append([name, *steps, f"{loss(name):.3f} ({gap})"])
+    return markdown(rows)
+
+
+def main() -> None:
+    """Measure under each kind of straggler, each time with another seed, and write the table."""
+    parser = argument_parser(__doc__, output=Path("docs/results"))
+    parser.add_argument("--stragglers", nargs="+", choices=STRAGGLERS, default=list(STRAGGLERS))
+    parser.add_argument("--steps", type=int, default=120, help="timed steps; a multiple of 12")
+    parser.add_argument("--time-limit", type=float, default=900.0, help="seconds for each column")
+    args = parser.parse_args()
+    if reason := why_not():
+        sys.exit(reason)
+    silence()
+    torch.set_num_threads(1)
+    lr = best_learning_rate(args.steps)
+    # Exit through the `with`, which removes the network.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("Ended by SIGTERM."))
+    columns = {}
+    for seed, straggler in enumerate(args.stragglers):
+        print(f"{straggler} ...", flush=True)
+        columns[straggler] = measure(straggler, lr, seed, args.steps, args.time_limit)
+    conditions = (
+        f"Each time is from one run of {WARM_UP + args.steps} steps, without the first {WARM_UP}. Each column has its "
+        f"own seed, and the loss is their mean. The learning rate of {lr} is DDP's best of {len(LEARNING_RATES)} "
+        f"from {min(LEARNING_RATES)} to {max(LEARNING_RATES)}."
+    )
+    publish(args.output / "netlab_latency.md", table(columns), conditions)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,106 @@
+"""The workload, its stragglers and the strategies that are compared."""
+
+import random
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch
+from lightning.pytorch import Callback, LightningModule, Trainer, seed_everything
+from lightning.pytorch.strategies import DDPStrategy, Strategy, StrategyRegistry
+from torch.nn.functional import cross_entropy
+from torch.utils.data import DataLoader
+
+from benchmarks.netlab.training import COMPUTE, SLOW_STEPS, SLOWER
+from benchmarks.studies.other_models import MLP
+from lightning_sgd import GossipPGAStrategy, LocalSGDStrategy
+from lightning_sgd.study.data import IDXDataModule
+from lightning_sgd.study.models import WarmupCosine
+
+NUM_HOSTS, GLOBAL_BATCH_SIZE = 8, 128
+WARM_UP = 12
+"""Steps that are not timed: a multiple of all periods."""
+CONTENDERS: dict[str, Callable[[], Strategy]] = {
+    "No communication": partial(LocalSGDStrategy, period=None),
+    "DDP": DDPStrategy,
+    "`gossip_pga_compensated`": partial(StrategyRegistry.get, "gossip_pga_compensated"),
+    "The same with `order: overlap`": partial(
+        GossipPGAStrategy, lr_compensation=True, order="overlap"
+    ),
+    "`local_sgd_int2`": partial(StrategyRegistry.get, "local_sgd_int2"),
+    "`overlap_local_sgd_int2`": partial(StrategyRegistry.get, "overlap_local_sgd_int2"),
+}
+STRAGGLERS: dict[str, Callable[[int, float], bool]] = {
+    "No straggler": lambda rank, draw: False,
+    "Random stragglers": lambda rank, draw: draw < SLOW_STEPS,
+    "One slow host": lambda rank, draw: rank == NUM_HOSTS - 1,
+}
+"""Whether a step is slow, given the rank and a uniform random number."""
+
+
+class Model(MLP):
+    """The MLP of the studies, with AdamW and a cosine schedule."""
+
+    def __init__(self, lr: float) -> None:
+        super().__init__()
+        self.lr = lr
+
+    def configure_optimizers(self) -> Any:
+        """Return the optimizer and its schedule."""
+        optimizer = torch.optim.AdamW(self.parameters(), self.lr, fused=True)
+        schedule = WarmupCosine(optimizer, self.trainer.max_steps)
+        return [optimizer], [{"scheduler": schedule, "interval": "step"}]
+
+    @torch.no_grad()
+    def loss_on(self, loader: DataLoader[Any]) -> float:
+        """Return the mean loss over a whole dataset."""
+        images, labels = map(torch.cat, zip(*loader, strict=True))
+        return float(cross_entropy(self(images), labels))
+
+
+class SimulatedComputation(Callback):
+    """Sleeps in each step, so that eight hosts can share two cores, and times the steps after the warm-up."""
+
+    def __init__(self, is_slow: Callable[[int, float], bool]) -> None:
+        self.is_slow = is_slow
+        self.ends: list[float] = []
+
+    def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Draw the same slow steps with every strategy."""
+        self.draws = random.Random(trainer.global_rank)
+
+    def on_before_backward(self, trainer: Trainer, *_: Any) -> None:
+        """Sleep for as long as the computation takes."""
+        is_slow = self.is_slow(trainer.global_rank, self.draws.random())
+        time.sleep(SLOWER * COMPUTE if is_slow else COMPUTE)
+
+    def on_train_batch_end(self, *_: Any) -> None:
+        """Read the clock after the step and its exchange."""
+        self.ends.append(time.perf_counter())
+
+    @property
+    def step_seconds(self) -> float:
+        """The mean time of a step after the warm-up."""
+        timed = self.ends[WARM_UP - 1 :]
+        return (timed[-1] - timed[0]) / (len(timed) - 1)
+
+
+def train(
+    lr: float, seed: int, num_steps: int, num_nodes: int = 1, **settings: Any
+) -> tuple[Model, IDXDataModule]:
+    """Train with the Trainer's ``settings``, at the same global batch size on any number of hosts."""
+    seed_everything(seed)
+    model = Model(lr)
+    data = IDXDataModule(batch_size=GLOBAL_BATCH_SIZE // num_nodes)
+    trainer = Trainer(
+        accelerator="cpu",
+        devices=1,
+        num_nodes=num_nodes,
+        max_steps=WARM_UP + num_steps,
+        limit_val_batches=0,
+        barebones=True,
+        **settings,
+    )
+    trainer.fit(model, datamodule=data)
+    return model, data
