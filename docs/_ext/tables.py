@@ -32,6 +32,7 @@ import gains
 import goals
 import papers
 import plan_validation
+import strategy_losses
 
 DOCS = Path(__file__).resolve().parents[1]
 INCLUDE = re.compile(r"^(<!-- include: (\S+) -->\n).*?^(<!-- /include -->)", re.M | re.S)
@@ -120,6 +121,11 @@ def source_links(method: Method) -> str:
 
 def _source_file(value: Any) -> str:
     return Path(inspect.getfile(value)).resolve().relative_to(DOCS.parent).as_posix()
+
+
+def loss_range(card: str) -> str:
+    """Make the lines with which a strategy's card gives its loss relative to DDP's."""
+    return strategy_losses.lead(gains.Results(DOCS / "results"), card)
 
 
 def gallery() -> str:
@@ -331,6 +337,10 @@ GENERATED: Mapping[str, Callable[[], str]] = {
     ),
     "sharding": lambda: by_plugin(_tested(), SHARDING),
     "strategies": lambda: by_plugin(_tested(), PAIRS),
+    "strategy_losses": lambda: table(
+        strategy_losses.HEADER, strategy_losses.rows(gains.Results(DOCS / "results"))
+    ),
+    **{f"losses/{card}": partial(loss_range, card) for card in strategy_losses.CARDS},
     **{f"source/{method.key}": partial(source_links, method) for method in CATALOGUE},
 }
 
