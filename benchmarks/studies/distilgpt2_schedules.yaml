@@ -1,4 +1,4 @@
-# Complete schedules on two ranks that end on either side of DDP's loss, for the network lab's time to that loss.
+# Complete schedules on two ranks that reach DDP's loss, for the network lab's time to that loss.
 config: ../../lightning_sgd/study/workloads/text.yaml
 validation_metric: val/loss
 test_metric: test/loss
@@ -28,9 +28,9 @@ methods:
   DDP with PowerSGD, rank 16; 164 steps:
     like: DDP with PowerSGD, rank 16; 148 steps
     overrides: {trainer.max_steps: 164, trainer.val_check_interval: 164, lr_scheduler.num_steps: 164}
-  Local SGD, int2, compensated; 128 steps:
+  Local SGD, int2, compensated; 140 steps:
     overrides:
       trainer.strategy: local_sgd_int2_fork
-  Local SGD, int2, compensated; 140 steps:
-    like: Local SGD, int2, compensated; 128 steps
-    overrides: {trainer.max_steps: 140, trainer.val_check_interval: 140, lr_scheduler.num_steps: 140}
+      trainer.max_steps: 140
+      trainer.val_check_interval: 140
+      lr_scheduler.num_steps: 140

@@ -1,5 +1,5 @@
 # Local SGD with int2 on four ranks, each of which has 80% of its data assigned by label.
-# The models are those of other_models.yaml. Every row has the learning rate that is best for DDP.
+# The models are those of other_models.yaml. Unless stated, a row has the learning rate that is best for DDP.
 config: ../../lightning_sgd/study/workloads/mlp.yaml
 validation_metric: val/loss
 test_metric: test/loss
@@ -17,7 +17,7 @@ methods:
       trainer.max_steps: 1000
       trainer.val_check_interval: 1000
       lr_scheduler.num_steps: 1000
-    tune: {optimizer.lr: [0.008, 0.016, 0.032]}
+    tune: {optimizer.lr: [0.004, 0.008, 0.016, 0.032]}
   MLP; int2, compensated:
     like: MLP; DDP
     control: MLP; DDP
@@ -35,6 +35,16 @@ methods:
     overrides: &corrected {trainer.strategy.drift_correction: true}
   MLP; int2, drift correction: {like: MLP; int2, control: MLP; DDP, overrides: *corrected}
 
+  # Twice the best learning rate, which is that of other_models.yaml.
+  MLP at 0.016; DDP: {like: MLP; DDP, overrides: &doubled {optimizer.lr: 0.016}}
+  MLP at 0.016; int2, compensated: &high
+    like: MLP; int2, compensated
+    control: MLP at 0.016; DDP
+    overrides: *doubled
+  MLP at 0.016; int2: {<<: *high, like: MLP; int2}
+  MLP at 0.016; int2, compensated, drift correction: {<<: *high, like: "MLP; int2, compensated, drift correction"}
+  MLP at 0.016; int2, drift correction: {<<: *high, like: "MLP; int2, drift correction"}
+
   # The compensation has no effect under SGD.
   CNN; DDP:
     overrides:
@@ -44,6 +54,12 @@ methods:
       trainer.max_steps: 600
       trainer.val_check_interval: 600
       lr_scheduler.num_steps: 600
-    tune: {optimizer.lr: [0.05, 0.1, 0.2]}
-  CNN; int2: {like: CNN; DDP, control: CNN; DDP, overrides: *compensated}
-  CNN; int2, drift correction: {like: CNN; int2, control: CNN; DDP, overrides: *corrected}
+    tune: {optimizer.lr: [0.025, 0.05, 0.1, 0.2]}
+  # DDP keeps the batch normalization statistics of rank 0, and so of its classes. This has DDP's steps, and averages them.
+  CNN; period 1:
+    like: CNN; DDP
+    control: CNN; DDP
+    overrides:
+      trainer.strategy: {class_path: LocalSGDStrategy, init_args: {period: 1, start_method: fork}}
+  CNN; int2: {like: CNN; DDP, control: CNN; period 1, overrides: *compensated}
+  CNN; int2, drift correction: {like: CNN; int2, control: CNN; period 1, overrides: *corrected}
