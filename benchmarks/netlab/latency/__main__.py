@@ -18,7 +18,7 @@ from benchmarks._shared import argument_parser, markdown, publish, silence
 from benchmarks.netlab.launch import node_command, run_nodes
 from benchmarks.netlab.network import Network, running, why_not
 
-from .training import NUM_HOSTS, STRAGGLERS, WARM_UP, train
+from .training import GOSSIP, LOCAL_SGD, NUM_HOSTS, STRAGGLERS, WARM_UP, train
 
 LATENCY, MTU = 0.02, 32_000
 LEARNING_RATES = (0.002, 0.004, 0.008, 0.016, 0.032, 0.064)
@@ -28,12 +28,7 @@ Results: TypeAlias = dict[str, dict[str, float]]
 
 def best_learning_rate(num_steps: int) -> float:
     """Tune on validation data in one process, which computes DDP's gradients."""
-
-    def validation_loss(lr: float) -> float:
-        model, data = train(lr, 0, num_steps)
-        return model.loss_on(data.val_dataloader())
-
-    return min(LEARNING_RATES, key=validation_loss)
+    return min(LEARNING_RATES, key=lambda lr: train(lr, 0, num_steps).loss_on("validation"))
 
 
 def measure(straggler: str, lr: float, seed: int, num_steps: int, time_limit: float) -> Results:
@@ -67,11 +62,28 @@ def table(columns: dict[str, Results]) -> str:
     return markdown(rows)
 
 
+def equal_time(columns: dict[str, Results], lr: float, num_steps: int) -> str:
+    """Give Local SGD the time that gossip took. The loss does not depend on the link, so this runs over loopback."""
+    lengths = [
+        int(num_steps * results[GOSSIP]["step_seconds"] / results[LOCAL_SGD]["step_seconds"])
+        for results in columns.values()
+    ]
+    models = (
+        train(lr, seed, length, devices=NUM_HOSTS, strategy="local_sgd_int2_fork")
+        for seed, length in enumerate(lengths)
+    )
+    loss = fmean(model.loss_on("test") for model in models)
+    return (
+        f"In the time of {GOSSIP}, {LOCAL_SGD} takes {', '.join(map(str, lengths))} steps, by column. "
+        f"Complete schedules of these lengths, run over loopback, end at a mean test loss of {loss:.3f}."
+    )
+
+
 def main() -> None:
     """Measure under each kind of straggler, each time with another seed, and write the table."""
     parser = argument_parser(__doc__, output=Path("docs/results"))
     parser.add_argument("--stragglers", nargs="+", choices=STRAGGLERS, default=list(STRAGGLERS))
-    parser.add_argument("--steps", type=int, default=120, help="timed steps; a multiple of 12")
+    parser.add_argument("--steps", type=int, default=132, help="a multiple of 12, at least 24")
     parser.add_argument("--time-limit", type=float, default=900.0, help="seconds for each column")
     args = parser.parse_args()
     if reason := why_not():
@@ -86,11 +98,16 @@ def main() -> None:
         print(f"{straggler} ...", flush=True)
         columns[straggler] = measure(straggler, lr, seed, args.steps, args.time_limit)
     conditions = (
-        f"Each time is from one run of {WARM_UP + args.steps} steps, without the first {WARM_UP}. Each column has its "
+        f"Each time is from one run of {args.steps} steps, without the first {WARM_UP}. Each column has its "
         f"own seed, and the loss is their mean. The learning rate of {lr} is DDP's best of {len(LEARNING_RATES)} "
         f"from {min(LEARNING_RATES)} to {max(LEARNING_RATES)}."
     )
-    publish(args.output / "netlab_latency.md", table(columns), conditions)
+    publish(
+        args.output / "netlab_latency.md",
+        table(columns),
+        conditions,
+        equal_time(columns, lr, args.steps),
+    )
 
 
 if __name__ == "__main__":

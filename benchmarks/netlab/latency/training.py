@@ -3,32 +3,33 @@
 import random
 import time
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer, seed_everything
 from lightning.pytorch.strategies import DDPStrategy, Strategy, StrategyRegistry
 from torch.nn.functional import cross_entropy
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, TensorDataset
 
 from benchmarks.netlab.training import COMPUTE, SLOW_STEPS, SLOWER
 from benchmarks.studies.other_models import MLP
 from lightning_sgd import GossipPGAStrategy, LocalSGDStrategy
-from lightning_sgd.study.data import IDXDataModule
+from lightning_sgd.study.idx import DEBIAN_FOLDER, read_split
 from lightning_sgd.study.models import WarmupCosine
 
-NUM_HOSTS, GLOBAL_BATCH_SIZE = 8, 128
+NUM_HOSTS, GLOBAL_BATCH_SIZE, NUM_VALIDATION = 8, 128, 5000
 WARM_UP = 12
 """Steps that are not timed: a multiple of all periods."""
+GOSSIP, LOCAL_SGD = "`gossip_pga_compensated`", "`local_sgd_int2`"
 CONTENDERS: dict[str, Callable[[], Strategy]] = {
     "No communication": partial(LocalSGDStrategy, period=None),
     "DDP": DDPStrategy,
-    "`gossip_pga_compensated`": partial(StrategyRegistry.get, "gossip_pga_compensated"),
+    GOSSIP: partial(StrategyRegistry.get, "gossip_pga_compensated"),
     "The same with `order: overlap`": partial(
         GossipPGAStrategy, lr_compensation=True, order="overlap"
     ),
-    "`local_sgd_int2`": partial(StrategyRegistry.get, "local_sgd_int2"),
+    LOCAL_SGD: partial(StrategyRegistry.get, "local_sgd_int2"),
     "`overlap_local_sgd_int2`": partial(StrategyRegistry.get, "overlap_local_sgd_int2"),
 }
 STRAGGLERS: dict[str, Callable[[int, float], bool]] = {
@@ -39,12 +40,27 @@ STRAGGLERS: dict[str, Callable[[int, float], bool]] = {
 """Whether a step is slow, given the rank and a uniform random number."""
 
 
+@cache
+def fashion_mnist() -> dict[str, TensorDataset]:
+    """Return the training, validation and test sets, with one byte per pixel, since all hosts share the memory."""
+    images, labels = read_split(DEBIAN_FOLDER, "train")
+    return {
+        "train": TensorDataset(images[:-NUM_VALIDATION], labels[:-NUM_VALIDATION]),
+        "validation": TensorDataset(images[-NUM_VALIDATION:], labels[-NUM_VALIDATION:]),
+        "test": TensorDataset(*read_split(DEBIAN_FOLDER, "t10k")),
+    }
+
+
 class Model(MLP):
     """The MLP of the studies, with AdamW and a cosine schedule."""
 
     def __init__(self, lr: float) -> None:
         super().__init__()
         self.lr = lr
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        """Classify images of bytes."""
+        return super().forward(inputs.unsqueeze(1) / 255)
 
     def configure_optimizers(self) -> Any:
         """Return the optimizer and its schedule."""
@@ -53,9 +69,9 @@ class Model(MLP):
         return [optimizer], [{"scheduler": schedule, "interval": "step"}]
 
     @torch.no_grad()
-    def loss_on(self, loader: DataLoader[Any]) -> float:
-        """Return the mean loss over a whole dataset."""
-        images, labels = map(torch.cat, zip(*loader, strict=True))
+    def loss_on(self, split: str) -> float:
+        """Return the mean loss over the validation or the test set."""
+        images, labels = fashion_mnist()[split].tensors
         return float(cross_entropy(self(images), labels))
 
 
@@ -87,20 +103,21 @@ class SimulatedComputation(Callback):
 
 
 def train(
-    lr: float, seed: int, num_steps: int, num_nodes: int = 1, **settings: Any
-) -> tuple[Model, IDXDataModule]:
-    """Train with the Trainer's ``settings``, at the same global batch size on any number of hosts."""
+    lr: float, seed: int, num_steps: int, num_nodes: int = 1, devices: int = 1, **settings: Any
+) -> Model:
+    """Train with the Trainer's ``settings``, at the same global batch size on any number of ranks."""
     seed_everything(seed)
     model = Model(lr)
-    data = IDXDataModule(batch_size=GLOBAL_BATCH_SIZE // num_nodes)
+    batch_size = GLOBAL_BATCH_SIZE // (num_nodes * devices)
+    loader = DataLoader(fashion_mnist()["train"], batch_size, shuffle=True)
     trainer = Trainer(
         accelerator="cpu",
-        devices=1,
+        devices=devices,
         num_nodes=num_nodes,
-        max_steps=WARM_UP + num_steps,
+        max_steps=num_steps,
         limit_val_batches=0,
         barebones=True,
         **settings,
     )
-    trainer.fit(model, datamodule=data)
-    return model, data
+    trainer.fit(model, loader)
+    return model

@@ -18,13 +18,11 @@ def main(file: Path, straggler: str, lr: float, seed: int, num_steps: int) -> No
     results = {}
     for name, make in CONTENDERS.items():
         computation = SimulatedComputation(STRAGGLERS[straggler])
-        model, data = train(
-            lr, seed, num_steps, NUM_HOSTS, strategy=make(), callbacks=[computation]
-        )
+        model = train(lr, seed, num_steps, NUM_HOSTS, strategy=make(), callbacks=[computation])
         seconds = torch.tensor(computation.step_seconds)
         dist.all_reduce(seconds, dist.ReduceOp.MAX)
         if dist.get_rank() == 0:
-            loss = model.loss_on(data.test_dataloader())
+            loss = model.loss_on("test")
             results[name] = {"step_seconds": round(float(seconds), 4), "loss": round(loss, 4)}
     if dist.get_rank() == 0:
         file.write_text(json.dumps(results), encoding="utf-8")

@@ -20,7 +20,6 @@ from .report import NUM_HOSTS, Row, step_table, steps_by_seed, time_table
 LINKS = {
     "100 Mbit/s, 20 ms": ("100mbit", 0.02),
     "1 Gbit/s, 1 ms": ("1gbit", 0.001),
-    "Unlimited": (None, 0.0),
 }
 MTU = 32_000
 ENVIRONMENT = (
@@ -47,7 +46,7 @@ def main() -> None:
     """Measure on each link, and write the tables."""
     parser = argument_parser(__doc__, output=RESULTS)
     parser.add_argument("--links", nargs="+", choices=LINKS, default=list(LINKS))
-    parser.add_argument("--rounds", type=int, default=6, help="of four steps each")
+    parser.add_argument("--rounds", type=int, default=4, help="of four steps each")
     parser.add_argument("--study", type=Path, default=RESULTS / "study_distilgpt2_schedules.json")
     parser.add_argument("--time-limit", type=float, default=1800.0, help="seconds for each link")
     args = parser.parse_args()
