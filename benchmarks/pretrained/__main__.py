@@ -72,23 +72,28 @@ def compare(module: FineTune, names: list[str], num_ranks: int, num_steps: int) 
         build = partial(configure, module, strategy, *(PLUGINS[name] for name in chosen))
         return measure(module, build, num_ranks, num_steps)
 
-    def sent(cost: Cost) -> str:
-        return f"{cost.sent_bytes / 1e6:.3f}" if num_ranks > 1 else "–"
+    def sent(cost: Cost) -> list[str]:
+        return [f"{cost.sent_bytes / 1e6:.3f}"] if num_ranks > 1 else []
 
     plain = run()
     assert isinstance(plain, Cost), plain
-    yield table_head(
-        f"Ranks: {num_ranks}", "Step", "Whole run", "Peak memory", "Checkpoint", "MB sent per step"
-    )
-    yield (
-        f"| {baseline} | {1e3 * plain.step_seconds:.0f} ms | {plain.run_seconds:.1f} s | "
-        f"{plain.peak_bytes / 1e6:.0f} MB | {plain.checkpoint_bytes / 1e6:.0f} MB | {sent(plain)} |"
+    titles = [f"Ranks: {num_ranks}", "Step", "Whole run", "Peak memory", "Checkpoint"]
+    if num_ranks > 1:
+        titles.append("MB sent per step")
+    yield table_head(*titles)
+    yield table_row(
+        baseline,
+        f"{1e3 * plain.step_seconds:.0f} ms",
+        f"{plain.run_seconds:.1f} s",
+        f"{plain.peak_bytes / 1e6:.0f} MB",
+        f"{plain.checkpoint_bytes / 1e6:.0f} MB",
+        *sent(plain),
     )
     for chosen in [*([COMPANIONS[n], n] if n in COMPANIONS else [n] for n in names), []]:
         label, cost = " + ".join(chosen) or f"{baseline}, repeated", run(*chosen)
         if isinstance(cost, str):
             print(f"{label}: {cost}")
-            yield f"| {label} | not applicable | | | | |"
+            yield table_row(label, "not applicable", *[""] * (len(titles) - 2))
             continue
         yield table_row(
             label,
@@ -96,7 +101,7 @@ def compare(module: FineTune, names: list[str], num_ranks: int, num_steps: int) 
             f"{cost.run_seconds / plain.run_seconds:.2f}×",
             f"{(cost.peak_bytes - plain.peak_bytes) / 1e6:+.0f} MB",
             f"{(cost.checkpoint_bytes - plain.checkpoint_bytes) / 1e6:+.1f} MB",
-            sent(cost),
+            *sent(cost),
         )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import re
 import tempfile
@@ -18,6 +19,7 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.utilities import rank_zero_only
 from torch.multiprocessing.spawn import start_processes
 
+from benchmarks.checkpoint_memory import M_MMAP_THRESHOLD, reset_peak, resident
 from lightning_sgd import NoEffectWarning
 from lightning_sgd._system.processes import START_METHOD
 
@@ -55,6 +57,7 @@ class Meter(Callback):
     def __init__(self, checkpoint: Path) -> None:
         self.checkpoint = checkpoint
         self.readings: list[tuple[float, int]] = []
+        self.peak_before_saving = 0.0
 
     def on_train_start(self, trainer: Any, pl_module: LightningModule) -> None:
         """Reject a monitor that would only look cheap because it measures nothing."""
@@ -69,7 +72,9 @@ class Meter(Callback):
     def on_train_batch_end(self, trainer: Trainer, *_: Any) -> None:
         """Save after the last reading, while replicas still differ."""
         if trainer.global_step == trainer.max_steps:
+            self.peak_before_saving = resident("VmHWM")
             trainer.save_checkpoint(self.checkpoint)
+            reset_peak()  # saving takes a copy of the model, which would hide smaller peaks
 
 
 def measure(
@@ -83,6 +88,8 @@ def measure(
         os.environ.update(LOCAL_RANK=str(rank), MASTER_ADDR="127.0.0.1", MASTER_PORT=port)
         rank_zero_only.rank = rank  # type: ignore[attr-defined]  # set by Lightning on import
         warnings.simplefilter("error", NoEffectWarning)
+        # Large tensors then return to the system when they are freed, so that the peak is repeatable.
+        ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 2**20)
         try:
             results.put(_fit(module, Path(folder), num_steps, devices=num_ranks, **configure()))
         except (ValueError, NoEffectWarning) as error:
@@ -111,5 +118,5 @@ def _fit(module: LightningModule, folder: Path, num_steps: int, **settings: Any)
     total = time.perf_counter() - start
     timed = meter.readings[WARM_UP:]
     seconds, sent = ((b - a) / (len(timed) - 1) for a, b in zip(timed[0], timed[-1], strict=True))
-    peak = 1024 * _counter("status", "VmHWM")
+    peak = max(meter.peak_before_saving, resident("VmHWM"))
     return [seconds, total, peak, sent, meter.checkpoint.stat().st_size]
