@@ -1,4 +1,9 @@
-"""Points, overhead and error of the monitors in one long run on real data, beside ``source="extra"``."""
+"""Points, overhead and error of the monitors in one long run on real data, beside ``source="extra"``.
+
+Overhead is the CPU time in a monitor's hooks, figures included, divided by that of training. The reference takes 64 new
+batches at each of 8 snapshots from the second half of the run. The tail index is the mean over that half, and the noise
+scale is the last estimate, which pools it.
+"""
 
 from __future__ import annotations
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterator
-from statistics import fmean
 from typing import TYPE_CHECKING
 
+import skewed_data
 from few_bits import percent, ratios
 from gains import Results
 
@@ -25,8 +25,6 @@ LABELS, NETWORK, FAULTY_RANK, COLLAPSE, BACKDOORS = HEADLINES = (
     "Screen a classifier for backdoors",
 )
 """The goals that the README repeats."""
-FULL_FLOPS = 2.3
-"""Of a step of distilgpt2 with its frozen blocks and whole vocabulary, relative to the lab's."""
 
 
 def column(file: Path, name: str, *first_cells: str) -> list[str]:
@@ -105,11 +103,7 @@ def _network(folder: Path, results: Results) -> Iterator[list[str]]:
         return results.points("strategies", method).removeprefix("−")
 
     def seconds(name: str) -> float:
-        link, table = "100 Mbit/s, 20 ms", folder / "netlab_text.md"
-        lab = json.loads((folder / "netlab_text.json").read_text(encoding="utf-8"))
-        steps = fmean(map(float, column(table, "Steps, by seed", name)[0].split(",")))
-        skipped = (FULL_FLOPS - 1) * lab[link]["timings"]["No communication"]["step_seconds"]
-        return float(column(table, link, name)[0].split()[0]) + steps * skipped
+        return float(column(folder / "netlab_text.md", "100 Mbit/s, 20 ms", name)[0].split()[0])
 
     ours, ddp, peer = map(seconds, ("Local SGD, int2", "DDP", "DDP with PowerSGD, rank 16"))
     losses, sent = ratios(results, "int2"), ratios(results, "int2", "bytes_per_step").values()
@@ -119,9 +113,9 @@ def _network(folder: Path, results: Results) -> Iterator[list[str]]:
         "[`local_sgd_int2`](methods/local_sgd.md#language-models)",
         (
             f"{1 / max(sent):.0f} to {1 / min(sent):.0f}× fewer bytes. Fine-tuning 21M weights of distilgpt2 on two "
-            f"CPU hosts at 100 Mbit/s and 20 ms reaches DDP's loss an estimated [{ddp / ours:.1f}× sooner]"
-            f"(evidence.md#time-to-ddps-loss), and {peer / ours:.1f}× sooner than PowerSGD (two seeds, "
-            "timed with 0.5.0)"
+            f"CPU hosts at 100 Mbit/s and 20 ms reaches DDP's loss [{ddp / ours:.1f}× sooner]"
+            f"(evidence.md#time-to-ddps-loss), and {peer / ours:.1f}× sooner than PowerSGD at rank 16 "
+            "(measured time per step, multiplied by the steps that two seeds needed)"
         ),
         (
             f"Loss [{percent(min(losses.values()))} to {percent(losses[worst])}](evidence.md#few-bits-on-seven-models) "
@@ -129,18 +123,22 @@ def _network(folder: Path, results: Results) -> Iterator[list[str]]:
             "(equal steps, four ranks, IID data)"
         ),
     ]
+    plain, corrected = "MLP; int2, compensated", "MLP; int2, compensated, drift correction"
+    yield [
+        "The same, on skewed data",
+        "[`drift_correction=True`](methods/local_sgd.md#skewed-data) as well",
+        f"{1 / skewed_data.ratio(results, corrected, 'bytes_per_step'):.0f}× fewer bytes than DDP",
+        (
+            f"Loss [{percent(skewed_data.ratio(results, corrected))}](evidence.md#skewed-data) against DDP's on an "
+            f"MLP, and {percent(skewed_data.ratio(results, plain))} without the correction; 8 bytes of memory per "
+            "parameter"
+        ),
+    ]
     yield [
         "The same, uncompressed, for an MLP",
         "[`LocalSGDStrategy`](methods/local_sgd.md), at its defaults",
         f"{fewer('Local SGD')}, on four ranks",
         f"{loses('Local SGD')} points of accuracy; {loses('Local SGD, skewed')} on skewed data",
-    ]
-    corrected = "Local SGD with drift correction"
-    yield [
-        "The same, on skewed data",
-        "[`drift_correction=True`](methods/local_sgd.md#skewed-data)",
-        fewer(corrected),
-        f"{loses(f'{corrected}, skewed')} points; 8 bytes of memory per parameter",
     ]
 
 

@@ -32,6 +32,7 @@ import gains
 import goals
 import papers
 import plan_validation
+import skewed_data
 import strategy_losses
 
 DOCS = Path(__file__).resolve().parents[1]
@@ -336,6 +337,9 @@ GENERATED: Mapping[str, Callable[[], str]] = {
         plan_validation.HEADER, plan_validation.rows(DOCS / "results")
     ),
     "sharding": lambda: by_plugin(_tested(), SHARDING),
+    "skewed_data": lambda: table(
+        skewed_data.HEADER, skewed_data.rows(gains.Results(DOCS / "results"))
+    ),
     "strategies": lambda: by_plugin(_tested(), PAIRS),
     "strategy_losses": lambda: table(
         strategy_losses.HEADER, strategy_losses.rows(gains.Results(DOCS / "results"))

@@ -1,6 +1,30 @@
 """Train a transformer on 2 hosts of 2 ranks under torchrun, with a slow link between the hosts.
 
-sudo python -m benchmarks.netlab.transformer
+    sudo python -m benchmarks.netlab.transformer
+    sudo python -m benchmarks.netlab.transformer --contenders ddp local_int4   # repeat two rows
+    python -m benchmarks.netlab.transformer --contenders --target-loss 2.7     # another target, from the saved curves
+
+The ranks of a host talk over unlimited loopback. A byte-level transformer with 5.5 million parameters trains on
+Python's language reference, and all contenders get the same initial weights, batches and learning rate. Local SGD,
+Overlap-Local-SGD and HierarchicalModelAverager average gradients inside a host in every step, and weights between the
+hosts every 32 steps. The lab registers DDP's communication hooks, which Lightning drops on CPUs.
+
+The columns:
+
+- Bytes are the kernel's count of what a host sent, with headers and acknowledgements. Bytes and step times cover
+  whole periods, without the first and the last half period, setup and the final average.
+- Time computing is the step time of "no communication", in which the same ranks train independently, divided by the
+  contender's. Waiting, quantization and the all-reduce inside a host count against it.
+- Time to the loss counts from the first step. The hosts' weights are copied every 8 steps, their mean is validated
+  after the run, and the crossing is interpolated. The exchange that such a mean would take is not counted.
+
+The limits:
+
+- Give it a core per rank. On fewer, it separates DDP from the others, but does not rank those, because communication
+  costs CPU time, and a waiting rank leaves its core to another.
+- A faster processor or a smaller batch lowers the time computing.
+- Three rounds cover only the start of training, with one seed and no tuning, so the losses say little about quality.
+- Under Lightning's strategies, each batch begins with the broadcast of a SIGTERM flag.
 """
 
 from __future__ import annotations
