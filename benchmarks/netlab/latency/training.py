@@ -32,12 +32,12 @@ CONTENDERS: dict[str, Callable[[], Strategy]] = {
     LOCAL_SGD: partial(StrategyRegistry.get, "local_sgd_int2"),
     "`overlap_local_sgd_int2`": partial(StrategyRegistry.get, "overlap_local_sgd_int2"),
 }
-STRAGGLERS: dict[str, Callable[[int, float], bool]] = {
-    "No straggler": lambda rank, draw: False,
-    "Random stragglers": lambda rank, draw: draw < SLOW_STEPS,
-    "One slow host": lambda rank, draw: rank == NUM_HOSTS - 1,
+STRAGGLERS = {
+    "No straggler": [0.0] * NUM_HOSTS,
+    "Random stragglers": [SLOW_STEPS] * NUM_HOSTS,
+    "One slow host": [0.0] * (NUM_HOSTS - 1) + [1.0],
 }
-"""Whether a step is slow, given the rank and a uniform random number."""
+"""The probability that a step is slow, by rank."""
 
 
 @cache
@@ -78,8 +78,8 @@ class Model(MLP):
 class SimulatedComputation(Callback):
     """Sleeps in each step, so that eight hosts can share two cores, and times the steps after the warm-up."""
 
-    def __init__(self, is_slow: Callable[[int, float], bool]) -> None:
-        self.is_slow = is_slow
+    def __init__(self, probabilities: list[float]) -> None:
+        self.probabilities = probabilities
         self.ends: list[float] = []
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -88,7 +88,7 @@ class SimulatedComputation(Callback):
 
     def on_before_backward(self, trainer: Trainer, *_: Any) -> None:
         """Sleep for as long as the computation takes."""
-        is_slow = self.is_slow(trainer.global_rank, self.draws.random())
+        is_slow = self.draws.random() < self.probabilities[trainer.global_rank]
         time.sleep(SLOWER * COMPUTE if is_slow else COMPUTE)
 
     def on_train_batch_end(self, *_: Any) -> None:
