@@ -130,8 +130,8 @@ def _network(folder: Path, results: Results) -> Iterator[list[str]]:
         f"{1 / skewed_data.ratio(results, corrected, 'bytes_per_step'):.0f}× fewer bytes than DDP",
         (
             f"Loss [{percent(skewed_data.ratio(results, corrected))}](evidence.md#skewed-data) against DDP's on an "
-            f"MLP, and {percent(skewed_data.ratio(results, plain))} without the correction; 8 bytes of memory per "
-            "parameter"
+            f"MLP, and {percent(skewed_data.ratio(results, plain))} without the correction, but far more on "
+            "a GRU; 8 bytes of memory per parameter"
         ),
     ]
     yield [
