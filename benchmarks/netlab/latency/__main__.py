@@ -20,7 +20,8 @@ from benchmarks.netlab.network import Network, running, why_not
 
 from .training import GOSSIP, LOCAL_SGD, NUM_HOSTS, STRAGGLERS, WARM_UP, train
 
-LATENCY, MTU = 0.02, 32_000
+LATENCY = 0.02
+MTU = 32_000
 LEARNING_RATES = (0.002, 0.004, 0.008, 0.016, 0.032, 0.064)
 Results: TypeAlias = dict[str, dict[str, float]]
 """The step time and the loss, by strategy."""
@@ -86,6 +87,11 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=132, help="a multiple of 12, at least 24")
     parser.add_argument("--time-limit", type=float, default=900.0, help="seconds for each column")
     args = parser.parse_args()
+    if args.steps <= WARM_UP or args.steps % WARM_UP:
+        parser.error(
+            f"expected --steps to be a multiple of {WARM_UP} above {WARM_UP}, so that whole periods are timed, "
+            f"got {args.steps}"
+        )
     if reason := why_not():
         sys.exit(reason)
     silence()

@@ -18,10 +18,13 @@ from lightning_sgd import GossipPGAStrategy, LocalSGDStrategy
 from lightning_sgd.study.idx import DEBIAN_FOLDER, read_split
 from lightning_sgd.study.models import WarmupCosine
 
-NUM_HOSTS, GLOBAL_BATCH_SIZE, NUM_VALIDATION = 8, 128, 5000
+NUM_HOSTS = 8
+GLOBAL_BATCH_SIZE = 128
+NUM_VALIDATION = 5000
 WARM_UP = 12
 """Steps that are not timed: a multiple of all periods."""
-GOSSIP, LOCAL_SGD = "`gossip_pga_compensated`", "`local_sgd_int2`"
+GOSSIP = "`gossip_pga_compensated`"
+LOCAL_SGD = "`local_sgd_int2`"
 CONTENDERS: dict[str, Callable[[], Strategy]] = {
     "No communication": partial(LocalSGDStrategy, period=None),
     "DDP": DDPStrategy,

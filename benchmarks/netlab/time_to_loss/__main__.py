@@ -30,7 +30,7 @@ ENVIRONMENT = (
 RESULTS = Path("docs/results")
 
 
-def measure(rate: str | None, latency: float, num_steps: int, time_limit: float) -> Row:
+def measure(rate: str, latency: float, num_steps: int, time_limit: float) -> Row:
     """Time all contenders on one link."""
     network = Network(f"sgdlab{os.getpid()}", NUM_HOSTS, latency, mtu=MTU)
     with tempfile.TemporaryDirectory() as folder, running(network, rate):
