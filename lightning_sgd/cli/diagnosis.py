@@ -18,6 +18,7 @@ from lightning.pytorch.strategies import StrategyRegistry
 from lightning_sgd._inputs.arguments import foreign_remedy
 from lightning_sgd.cli.class_names import class_path, known_classes, resolve, takes_plain_values
 from lightning_sgd.cli.errors import did_you_mean, nearest
+from lightning_sgd.cli.scheduler_interval import INTERVAL, add_interval_argument
 from lightning_sgd.cli.settings import KeyPath, Setting, missing_file
 
 NOUNS = {
@@ -89,6 +90,8 @@ class _Walk:
         parser = ArgumentParser(exit_on_error=False)
         skip = getattr(action, "sub_add_kwargs", {}).get("skip", set())
         parser.add_class_arguments(cls, fail_untyped=False, skip=skip)
+        if self.path[:end] == ("lr_scheduler",):
+            add_interval_argument(parser, cls)
         name = self.path[end : end + 1 + (self.path[end] == "init_args")][-1]
         if (remedy := foreign_remedy(cls, name)) and all(x.dest != name for x in parser._actions):
             return f"unknown {self.setting}. {remedy}"
@@ -152,7 +155,7 @@ class _Walk:
 
     def _init_args_missing(self, end: int) -> str | None:
         """Suggest ``init_args``, which only the command line may leave out."""
-        if self.setting.source is None:
+        if self.setting.source is None or self.path == ("lr_scheduler", INTERVAL):
             return None
         return self._suggest((*self.path[:end], "init_args", *self.path[end:]))
 

@@ -70,6 +70,11 @@ class ParamGroupsMixin(OptimizerHookMixin):
             "If the model creates its own optimizer, call `lightning_sgd.param_groups` in `configure_optimizers`.",
         )
         if not is_given:
+            if self.auto_configure_optimizers and any(schedulers):
+                warn_no_effect(
+                    "`lr_scheduler` has no effect without `optimizer`. Add `optimizer` to the config, or create the "
+                    "scheduler in `configure_optimizers`."
+                )
             return
         model, name = self.model, "configure_optimizers"
         if is_overridden(name, model):

@@ -57,6 +57,11 @@ from lightning_sgd.cli.log_folders import (
 )
 from lightning_sgd.cli.messages import one_line, passed_user_code, told_by_constructor
 from lightning_sgd.cli.param_groups import ParamGroupsMixin
+from lightning_sgd.cli.scheduler_interval import (
+    accept_interval,
+    add_interval_argument,
+    pop_interval,
+)
 from lightning_sgd.cli.settings import check_configs, peek_settings, read_settings, too_deep
 from lightning_sgd.cli.tables import PredictionFile, about_missing_checkpoint, link_model_to_table
 from lightning_sgd.data import TableDataModule
@@ -76,6 +81,14 @@ class Parser(LightningArgumentParser):
             super().error(message, ex)
         raise UsageError(message) from ex
 
+    def add_class_arguments(self, class_type: Any, *args: Any, **kwargs: Any) -> list[str]:
+        """Add the arguments of a class, and ``interval`` to those of the scheduler in ``lr_scheduler``."""
+        names: list[str] = super().add_class_arguments(class_type, *args, **kwargs)
+        # A scheduler inside another object is instantiated by jsonargparse, with all of its arguments.
+        if kwargs.get("instantiate") is False:
+            add_interval_argument(self, class_type)
+        return names
+
 
 class Switch(argparse.Action):
     """A flag that is not stored in the config. The command reads it directly from its arguments."""
@@ -93,7 +106,7 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
     Differences from LightningCLI:
 
     * every class of this package, of torch and of Lightning is known by its bare name;
-    * a learning-rate scheduler with an attribute ``interval`` is stepped at that interval, not always per epoch;
+    * ``lr_scheduler.interval``, or else the scheduler's attribute ``interval``, says when the scheduler is stepped;
     * ``param_groups`` and ``decay_norms_and_biases`` define parameter groups for any optimizer;
     * ``fit --test_after_fit true`` ends with a test of the best weights;
     * ``test --use average`` evaluates the average that ``TailAveraging`` has left in a checkpoint;
@@ -142,6 +155,7 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
 
     def _build_parser(self, klass: type, subcommand: str, **kwargs: Any) -> LightningArgumentParser:
         parser = super()._build_parser(klass, subcommand, **kwargs)
+        accept_interval(parser)
         # Lightning has an option of this name for the others, which prints their results.
         if subcommand in {"fit", "predict"}:
             help_text = "Show all messages from Lightning and the plug-ins."
@@ -322,18 +336,22 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
                 raise
             raise UsageError(message) from error
 
-    @staticmethod
-    def configure_optimizers(
-        lightning_module: LightningModule,  # noqa: ARG004 - the signature is LightningCLI's
+    def _attach_optimizer(self, subcommand: str | None) -> None:
+        self._interval = pop_interval(config_value(self, "lr_scheduler", instantiated=True))
+        super()._attach_optimizer(subcommand)
+
+    def configure_optimizers(  # type: ignore[override]  # static in LightningCLI
+        self,
+        lightning_module: LightningModule,  # noqa: ARG002 - the signature is LightningCLI's
         optimizer: Optimizer,
         lr_scheduler: LRSchedulerTypeUnion | None = None,
     ) -> Any:
-        """Hand optimizer and scheduler to Lightning, with the interval that the scheduler asks for."""
+        """Hand optimizer and scheduler to Lightning, with the interval that the config or the scheduler asks for."""
         if lr_scheduler is None:
             return optimizer
         settings = {
             "scheduler": lr_scheduler,
-            "interval": getattr(lr_scheduler, "interval", "epoch"),
+            "interval": self._interval or getattr(lr_scheduler, "interval", "epoch"),
         }
         if is_instance(lr_scheduler, ReduceLROnPlateau):
             settings["monitor"] = lr_scheduler.monitor

@@ -202,7 +202,7 @@ class Words(LightningModule):
 
 @pytest.mark.usefixtures("verbose")
 def test_the_page_shows_what_its_lines_do(build, root, tmp_path, caplog):
-    page = (root / "docs" / "command_line.md").read_text()
+    page = (root / "docs" / "command_line.md").read_text().partition("## Parameter groups")[2]
     lines, told = (page.split(f"```{kind}\n", 1)[1].split("```", 1)[0] for kind in ("yaml", "text"))
     (tmp_path / "page.yaml").write_text(lines)
     cli = build(f"--config={tmp_path / 'page.yaml'}", model=Words)

@@ -108,6 +108,13 @@ class PerStepLR(StepLR):
     interval = "step"
 
 
+class EveryFewLR(StepLR):
+    """A scheduler with an argument ``interval`` that means something else."""
+
+    def __init__(self, optimizer: torch.optim.Optimizer, interval: int) -> None:
+        super().__init__(optimizer, step_size=interval, gamma=0.5)
+
+
 class Witness(Callback):
     """Keeps the learning rate that training ended with.
 

@@ -1,0 +1,104 @@
+"""The key ``lr_scheduler.interval``, which says whether Lightning steps the scheduler per step or per epoch.
+
+jsonargparse accepts no key of ours beside ``class_path``. So it parses ``interval`` as one more of the scheduler's
+``init_args``, and checks, merges and overrides it like those. The key moves there on reading, and back on writing.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache, partial, update_wrapper
+from pathlib import Path
+from typing import Any, Literal
+
+import jsonargparse
+import yaml
+from jsonargparse import ArgumentParser, Namespace
+from torch.optim.lr_scheduler import LRScheduler
+
+from lightning_sgd._lightning.patches import Patches
+from lightning_sgd.cli.class_names import resolve
+
+INTERVAL = "interval"
+
+
+def add_interval_argument(parser: ArgumentParser, cls: object) -> None:
+    """Add ``--interval`` to the parser of a class's arguments, if the class is a scheduler."""
+    if _needs_interval(cls):
+        parser.add_argument(
+            f"--{INTERVAL}",
+            type=Literal["step", "epoch"] | None,
+            default=argparse.SUPPRESS,
+            help=(
+                "Step the scheduler after every optimizer step, or after every epoch. The default is the scheduler's "
+                "attribute `interval`, or else `epoch`. In a config, write it beside `class_path`."
+            ),
+        )
+
+
+def accept_interval(parser: ArgumentParser) -> None:
+    """Let the option ``--lr_scheduler`` read and write ``interval`` beside ``class_path``."""
+    (action,) = (each for each in parser._actions if each.dest == "lr_scheduler")
+    # Not `wrap`, since the parser is pickled for spawned ranks.
+    patches = Patches()
+    patches.replace(action, "_check_type", _around(action._check_type, _read))  # type: ignore[attr-defined]  # private
+    patches.replace(action, "serialize", _around(action.serialize, _write))  # type: ignore[attr-defined]  # private
+
+
+def pop_interval(scheduler: Namespace | None) -> str | None:
+    """Remove ``interval`` from the parsed settings of a scheduler and return it, unless the constructor takes it."""
+    if not scheduler or not _needs_interval(resolve(scheduler["class_path"], ())):
+        return None
+    interval: str | None = scheduler.get("init_args", {}).pop(INTERVAL, None)
+    return interval
+
+
+@cache
+def _needs_interval(cls: object) -> bool:
+    """Return whether a class is a scheduler whose constructor has no argument of that name."""
+    if not (isinstance(cls, type) and issubclass(cls, LRScheduler)):
+        return False
+    if cls is LRScheduler:  # jsonargparse tries the base class if the user has named none
+        return False
+    names = ArgumentParser().add_class_arguments(cls, fail_untyped=False, skip={"optimizer"})
+    return INTERVAL not in names
+
+
+def _around(method: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
+    # jsonargparse chooses the keyword arguments by the signature.
+    return update_wrapper(partial(wrapper, method), method)
+
+
+def _read(check: Callable[..., Any], value: object, **kwargs: Any) -> Any:
+    settings = _as_mapping(value)
+    init_args = settings.get("init_args") or {}
+    # Without either of these keys, jsonargparse already takes all keys for `init_args`.
+    has_sections = "class_path" in settings or "init_args" in settings
+    if INTERVAL in settings and has_sections and isinstance(init_args, dict):
+        interval = settings.pop(INTERVAL)
+        # A study's overrides go to `init_args`, and take precedence.
+        value = settings | {"init_args": {INTERVAL: interval} | init_args}
+    return check(value, **kwargs)
+
+
+def _as_mapping(value: object) -> dict[str, Any]:
+    """Return a copy of the settings, which may be inline YAML or the name of a file; empty if they are no mapping."""
+    if isinstance(value, str):
+        text = value
+        with suppress(OSError, ValueError):  # inline YAML may be too long for a file name
+            if Path(value).is_file():  # not a pipe, which can be read only once
+                text = Path(value).read_text(encoding="utf-8")
+        with suppress(yaml.YAMLError, ValueError):  # left to the parser
+            value = jsonargparse.get_loader("yaml")(text)
+    if isinstance(value, Namespace):
+        value = value.as_dict()
+    return dict(value) if isinstance(value, dict) else {}
+
+
+def _write(serialize: Callable[..., Any], value: object, **kwargs: Any) -> Any:
+    settings = serialize(value, **kwargs)
+    if interval := pop_interval(settings):
+        settings[INTERVAL] = interval
+    return settings
