@@ -60,9 +60,9 @@ $(VENV)/.elastic: $(VENV)/.run
 	$(PIP) --editable '.[elastic]'
 	@touch $@
 
-demo: $(VENV)/.run ## Train a digit classifier on 2 ranks with Local SGD and RankMonitor, and write an HTML report
-	$(BIN)/lightning-sgd fit --config examples/local_sgd.yaml --trainer.callbacks+=RankMonitor --test_after_fit true
-	$(BIN)/lightning-sgd report runs/local_sgd
+demo: $(VENV)/.run ## Train a digit classifier on 2 ranks with NovoGrad, Local SGD and two monitors, and write an HTML report
+	$(BIN)/lightning-sgd fit --config examples/demo.yaml
+	$(BIN)/lightning-sgd report runs/demo
 
 elastic: $(VENV)/.elastic ## Train 3 replicas, kill and restart one, compare their weights and write an HTML report (x86-64 Linux)
 	$(BIN)/python examples/kill_a_replica.py

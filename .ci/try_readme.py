@@ -1,49 +1,66 @@
-"""Run the README's script, and train from its YAML with a plain LightningCLI, in the working directory."""
+"""Run the README's quick start in the working directory: by its commands, in a plain LightningCLI, and in Python."""
 
 import re
+import shlex
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 
-README = (Path(__file__).parents[1] / "README.md").read_text(encoding="utf-8")
+import torch
+
+ROOT = Path(__file__).parents[1]
+QUICK_START = (ROOT / "README.md").read_text(encoding="utf-8").partition("## Quick start")[2]
+CONFIG = "examples/demo.yaml"
+FINDINGS = "(Gaussian: 2, Cauchy: 1)", "warning: some labels may be wrong", "MB with DDP"
+"""A part of each finding in the README that depends neither on rounding nor on the time budget."""
 
 # Only the config imports lightning_sgd.
 PLAIN_CLI = """
 from lightning.pytorch.cli import LightningCLI
-from lightning.pytorch.demos.boring_classes import BoringModel
 
 if __name__ == "__main__":
-    LightningCLI(BoringModel)
+    LightningCLI()
 """
 
 
-def find_blocks(language: str) -> list[str]:
-    """Return the README's code in a language."""
-    blocks = re.findall(rf"^```{language}\n(.*?)^```", README, flags=re.MULTILINE | re.DOTALL)
-    if not blocks:
+def find_block(language: str) -> str:
+    """Return the first code of the quick start in a language."""
+    block = re.search(rf"^```{language}\n(.*?)^```", QUICK_START, flags=re.MULTILINE | re.DOTALL)
+    if block is None:
         sys.exit(f"FAILED: the README has no {language} block")
-    return blocks
+    return block[1]
 
 
-def run(block: str, *arguments: str) -> None:
-    """Run Python, and exit unless it succeeds and every plug-in of the block has reported."""
-    command = [sys.executable, *arguments]
+def run(*command: str) -> None:
+    """Run a command, and exit unless it succeeds and prints the README's findings."""
     done = subprocess.run(  # noqa: S603 - the code is that of our own README
         command, capture_output=True, encoding="utf-8", check=False
     )
     output = done.stdout + done.stderr
-    names = re.findall(r"lightning_sgd\.(\w+(?:Monitor|Strategy))", block)
-    if done.returncode or not all(f"{name}: " in output for name in names):
-        sys.exit(f"FAILED: {' '.join(arguments)}\n{output}\nThe README has:\n{block}")
-    sys.stdout.write(f"ok: the README's {', '.join(names)}\n")
+    missing = [each for each in FINDINGS if each not in output or each not in find_block("text")]
+    if done.returncode or missing:
+        sys.exit(f"FAILED: {shlex.join(command)}\n{output}\nMissing findings: {missing}")
+    sys.stdout.write(f"ok: {shlex.join(command)}\n")
+
+
+def load_weights(folder: str) -> dict[str, torch.Tensor]:
+    """Return the weights of the only checkpoint below a folder."""
+    (file,) = Path(folder).rglob("*.ckpt")
+    return torch.load(file, weights_only=True)["state_dict"]
 
 
 if __name__ == "__main__":
-    for script in find_blocks("python"):
-        Path("train.py").write_text(script, encoding="utf-8")
-        run(script, "train.py")
+    Path("examples").mkdir(exist_ok=True)
+    shutil.copy(ROOT / CONFIG, CONFIG)
+    for line in find_block("console").splitlines():
+        run(*shlex.split(line.removeprefix("$ ")))
+
     Path("cli.py").write_text(PLAIN_CLI, encoding="utf-8")
-    for config in find_blocks("yaml"):
-        Path("config.yaml").write_text(config, encoding="utf-8")
-        options = "--trainer.accelerator=cpu", "--trainer.max_epochs=2"
-        run(config, "cli.py", "fit", "--config=config.yaml", *options)
+    run(sys.executable, "cli.py", "fit", f"--config={CONFIG}", "--trainer.logger.name=plain")
+
+    Path("train.py").write_text(find_block("python"), encoding="utf-8")
+    run(sys.executable, "train.py")
+
+    for other in "runs/plain", "lightning_logs":
+        torch.testing.assert_close(load_weights(other), load_weights("runs/demo"), rtol=0, atol=0)

@@ -20,7 +20,7 @@ from lightning_sgd.cli.jobs import QUICK_SECONDS, Job, run_jobs
 
 FOLDER = Path(__file__).resolve().parent
 AT_A_TIME = 2  # most of an example is one process
-DEMO = "local_sgd.yaml"  # keeps Lightning's default launcher
+DEMO = "demo.yaml"  # keeps Lightning's default launcher
 
 
 def shortened(config: Path) -> list[str]:

@@ -74,7 +74,7 @@ def test_the_changelog_has_this_version(root):
 
 def test_the_readme_counts_the_papers(pages, tables, root):
     counts = re.findall(r"\d+", tables.papers.table(root / "docs/results").summary())
-    sentence = re.search(r"Of \d+ papers[^.]*", pages[root / "README.md"])[0]
+    sentence = re.search(r"Of \d+ papers.*", pages[root / "README.md"])[0]
     assert re.findall(r"\d+", sentence) == counts
     for page in "README.md", "docs/evidence.md":
         assert re.search(rf"The {counts[0]} papers \w+ {len(CATALOGUE)} method", pages[root / page])

@@ -15,8 +15,6 @@ from pathlib import Path
 import pytest
 import torch
 import yaml
-from lightning.pytorch.cli import LightningCLI
-from lightning.pytorch.demos.boring_classes import BoringModel
 from support.rank_processes import reserved_port
 from support.warm_python import finish, start
 
@@ -81,13 +79,11 @@ def test_the_configs_on_a_page_are_accepted(page, folder, capsys):
         assert not re.search(r"^  strategy: (?!ddp\b)\w", lines, re.MULTILINE)
 
 
-@pytest.mark.parametrize("lines", configs("README.md"), ids=["callback", "strategy"])
-def test_the_configs_of_the_readme_build_a_trainer_in_a_plain_lightning_cli(lines, folder):
-    (folder / "snippet.yaml").write_text(lines)
-    args = ["--config", "snippet.yaml", "--trainer.accelerator=cpu", "--seed_everything=0"]
-    trainer = LightningCLI(BoringModel, args=args, run=False).trainer
-    built = {type(plugin).__name__ for plugin in (trainer.strategy, *trainer.callbacks)}
-    assert re.search(r"lightning_sgd\.(\w+)", lines)[1] in built
+def test_the_readme_shows_the_config_that_make_demo_runs():
+    # `.ci/try_readme.py` runs it, and the README's script, on two ranks.
+    assert blocks("README.md", "yaml") == [(ROOT / "examples/demo.yaml").read_text()]
+    recipe = re.search(r"^demo:.*\n((?:\t.*\n)+)", (ROOT / "Makefile").read_text(), re.MULTILINE)[1]
+    assert recipe.replace("\t$(BIN)/", "$ ") in blocks("README.md", "console")
 
 
 @pages_with(partial(blocks, language="python"))
@@ -128,12 +124,11 @@ def test_a_metric_key_without_an_explanation_is_refused(tables, monkeypatch):
         tables.metric_keys()
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/start.md"])
 @pytest.mark.filterwarnings("ignore:The number of training batches")
 @pytest.mark.core
-def test_the_first_example_prints_what_its_page_shows(page, folder, caplog, monkeypatch):
-    scripts = {"train.py": blocks(page, "python")[0]} | files(page)
-    for name, code in scripts.items():
+def test_the_first_example_prints_what_its_page_shows(folder, caplog, monkeypatch):
+    page = "docs/start.md"
+    for name, code in files(page).items():
         (folder / name).write_text(code)
     monkeypatch.delitem(sys.modules, "digits", raising=False)
     with caplog.at_level("INFO", "lightning.pytorch.utilities.rank_zero"):

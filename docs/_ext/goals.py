@@ -1,11 +1,11 @@
-"""One plug-in per goal, with figures from the result files: the first table of ``docs/how_to_choose.md``."""
+"""One plug-in per goal, with its measured figures: the table of ``how_to_choose.md``, and the README's results."""
 
 from __future__ import annotations
 
 import json
 import math
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import skewed_data
 from few_bits import percent, ratios
@@ -17,14 +17,27 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 HEADER = ("Goal", "Add", "Gain", "Cost")
-LABELS, NETWORK, FAULTY_RANK, COLLAPSE, BACKDOORS = HEADLINES = (
-    "Find wrong labels",
-    "Train over a slow network",
-    "Find a faulty rank",
-    "Notice a collapse of features",
-    "Screen a classifier for backdoors",
-)
-"""The goals that the README repeats."""
+
+
+class Goal(NamedTuple):
+    """A row of the table, and the sentence with which the README repeats it, if it does."""
+
+    title: str
+    plugin: str
+    gain: str
+    cost: str
+    sentence: str = ""
+
+
+def rows(folder: Path) -> list[tuple[str, ...]]:
+    """Return the rows of the table."""
+    return [goal[: len(HEADER)] for goal in _goals(folder)]
+
+
+def headlines(folder: Path) -> str:
+    """Return the README's list of results, with links that start from there."""
+    lines = (f"- {goal.sentence}\n" for goal in _goals(folder) if goal.sentence)
+    return "".join(lines).replace("](", "](docs/")
 
 
 def column(file: Path, name: str, *first_cells: str) -> list[str]:
@@ -34,67 +47,82 @@ def column(file: Path, name: str, *first_cells: str) -> list[str]:
     return [row[header.index(name)] for row in body if all(map(str.startswith, row, first_cells))]
 
 
-def rows(folder: Path) -> Iterator[list[str]]:
-    """Yield a row per goal."""
+def _goals(folder: Path) -> Iterator[Goal]:
     results = Results(folder)
 
     def points(study: str, method: str, control: str) -> str:
         return f"{abs(results(study, gain(method, control))):.1f}"
 
-    yield _labels(folder)
     yield from _network(folder, results)
     yield _faulty_rank(folder)
     rule, mean = (-results("byzantine", worst_attack(name)) for name in ("Filter", "Mean"))
-    yield [
+    yield Goal(
         "Survive a faulty worker",
         "[`ByzantineStrategy`](methods/byzantine.md)",
-        f"Loses {rule:.1f} points under the worst of ten attacks on IID data, where the mean loses {mean:.0f}",
+        f"Loses {rule:.1f} points under the worst of ten attacks on IID data, where the mean gradient loses {mean:.0f}",
         f"{points('byzantine', 'Filter', 'Mean')} points without an attack",
-    ]
-    yield _collapse(folder)
-    yield _backdoors(folder / "trigger_scan_held_out.md")
-    ours, peer = (
-        float(column(folder / "priority_workloads.md", "In steps", "Rare conditions", name)[0][:-1])
-        for name in ("PrioritySampling", "Cluster-balanced")
     )
-    yield [
-        "Learn rare cases that have no label",
-        "[`PrioritySampling`](methods/priority_sampling.md)",
-        f"{ours:.1f}× fewer steps on constructed data with rare cases; cluster balancing gives {peer:.1f}×",
-        "Slower steps; little gain on balanced data, none when fine-tuning a last block",
-    ]
+    yield _collapse(folder)
+    yield _labels(folder)
+    yield _rare_cases(folder / "priority_workloads.md")
+    yield _backdoors(folder / "trigger_scan_held_out.md")
     over_last = points("mlp", "Tail averaging", "SGD, constant rate")
-    yield [
+    yield Goal(
         "Train without a schedule",
         "[`TailAveraging`](methods/tail_averaging.md)",
         f"{over_last} points over the last weights at a constant learning rate",
         f"{points('mlp', 'Tail averaging', 'SGD')} points below a tuned schedule",
-    ]
+    )
     fewer = results("mlp", of_study("SGD", "steps") / of_study("Batch doubling", "steps"))
-    yield [
+    yield Goal(
         "Take fewer optimizer steps",
         "[`BatchSizeDoubling`](methods/batch_size_doubling.md)",
         f"{fewer:.1f}× fewer steps, on as many samples",
         f"{points('mlp', 'Batch doubling', 'SGD')} points",
-    ]
+    )
 
 
-def _labels(folder: Path) -> list[str]:
+def _percent_range(cells: list[str]) -> str:
+    low, *_, high = sorted(float(cell.rstrip("%")) for cell in cells)
+    return f"{math.floor(low)} to {math.ceil(high)}%"
+
+
+def _labels(folder: Path) -> Goal:
     file = folder / "wrong_labels_precision.md"
     ours, peer = map(float, column(file, "average precision", "images, any class"))
     seconds, peer_seconds = map(float, column(file, "total CPU s", "images, any class"))
-    overheads = column(folder / "wrong_labels_overhead.md", "with the monitor")
-    low, *_, high = sorted(float(cell.rstrip("%")) for cell in overheads)
+    overhead = _percent_range(column(folder / "wrong_labels_overhead.md", "with the monitor"))
+    cost = f"[{overhead}](evidence.md#capturing-per-sample-losses) more time per step"
     cleanlab = f"cleanlab reaches {peer:.2f} in {peer_seconds / seconds:.1f}× the time"
-    return [
-        LABELS,
+    return Goal(
+        "Find wrong labels",
         "[`HardSampleMonitor`](hard_samples.md)",
         f"Average precision {ours:.2f} with 20% random labels; {cleanlab}",
-        f"[{math.floor(low)} to {math.ceil(high)}%](evidence.md#capturing-per-sample-losses) more time per step",
-    ]
+        cost,
+        "**Wrong labels.** With a fifth of Fashion-MNIST's labels replaced at random, `HardSampleMonitor` "
+        f"[finds them](evidence.md#wrong-labels) in one training run with an average precision of {ours:.2f} "
+        f"({cleanlab}). It costs {cost}.",
+    )
 
 
-def _network(folder: Path, results: Results) -> Iterator[list[str]]:
+def _rare_cases(file: Path) -> Goal:
+    def speedup(method: str, unit: str) -> str:
+        return f"{float(column(file, unit, 'Rare conditions', method)[0][:-1]):.1f}×"
+
+    ours = speedup("PrioritySampling", "In steps")
+    return Goal(
+        "Learn rare cases that have no label",
+        "[`PrioritySampling`](methods/priority_sampling.md)",
+        f"{ours} fewer steps on constructed data with rare cases; balancing clusters of the data gives "
+        f"{speedup('Cluster-balanced', 'In steps')}",
+        "Slower steps; little gain on balanced data, and none when only a last block is fine-tuned",
+        "**Rare cases.** On a variant of Fashion-MNIST that we built to have rare, unlabeled cases, `PrioritySampling` "
+        f"reaches the accuracy of shuffling [in {ours} fewer steps](methods/priority_sampling.md#results). "
+        "Each step is a little slower, and there is little gain on balanced data.",
+    )
+
+
+def _network(folder: Path, results: Results) -> Iterator[Goal]:
     def fewer(method: str) -> str:
         ratio = of_study("DDP", "bytes_per_step") / of_study(method, "bytes_per_step")
         return f"{results('strategies', ratio):.0f}× fewer bytes than DDP"
@@ -107,42 +135,39 @@ def _network(folder: Path, results: Results) -> Iterator[list[str]]:
 
     ours, ddp, peer = map(seconds, ("Local SGD, int2", "DDP", "DDP with PowerSGD, rank 16"))
     losses, sent = ratios(results, "int2"), ratios(results, "int2", "bytes_per_step").values()
-    worst = max(losses, key=losses.__getitem__)
-    yield [
-        NETWORK,
+    sooner = f"[{ddp / ours:.1f}× sooner](evidence.md#time-to-ddps-loss)"
+    fewer_bytes = f"{1 / max(sent):.0f} to {1 / min(sent):.0f}× fewer bytes"
+    extent = f"{percent(min(losses.values()))} to {percent(max(losses.values()))}"
+    gap = f"[{extent}](evidence.md#few-bits-on-seven-models)"
+    method = "measured time per step, multiplied by the steps that two seeds needed"
+    yield Goal(
+        "Train over a slow network",
         "[`local_sgd_int2`](methods/local_sgd.md#language-models)",
-        (
-            f"{1 / max(sent):.0f} to {1 / min(sent):.0f}× fewer bytes. Fine-tuning 21M weights of distilgpt2 on two "
-            f"CPU hosts at 100 Mbit/s and 20 ms reaches DDP's loss [{ddp / ours:.1f}× sooner]"
-            f"(evidence.md#time-to-ddps-loss), and {peer / ours:.1f}× sooner than PowerSGD at rank 16 "
-            "(measured time per step, multiplied by the steps that two seeds needed)"
-        ),
-        (
-            f"Loss [{percent(min(losses.values()))} to {percent(losses[worst])}](evidence.md#few-bits-on-seven-models) "
-            f"against DDP's on {len(losses)} models, highest for the {worst.lower()} "
-            "(equal steps, four ranks, IID data)"
-        ),
-    ]
+        f"{fewer_bytes}. Fine-tuning 21M weights of distilgpt2 on two CPU hosts at 100 Mbit/s and 20 ms reaches "
+        f"DDP's loss {sooner}, and {peer / ours:.1f}× sooner than PowerSGD at rank 16 ({method})",
+        f"The test loss differs from DDP's by {gap} on {len(losses)} models (equal steps, four ranks, IID data)",
+        "**Slow network.** On two hosts with a link of 100 Mbit/s and 20 ms, the quick start's strategy fine-tunes 21M "
+        f"weights of distilgpt2 to DDP's loss {sooner} than DDP ({method}). The cost is a test loss that differs from "
+        f"DDP's by {gap} at equal steps, on {len(losses)} models with four ranks and IID data.",
+    )
     plain, corrected = "MLP; int2, compensated", "MLP; int2, compensated, drift correction"
-    yield [
-        "The same, on skewed data",
+    yield Goal(
+        "The same, if ranks hold different classes (skewed data)",
         "[`drift_correction=True`](methods/local_sgd.md#skewed-data) as well",
         f"{1 / skewed_data.ratio(results, corrected, 'bytes_per_step'):.0f}× fewer bytes than DDP",
-        (
-            f"Loss [{percent(skewed_data.ratio(results, corrected))}](evidence.md#skewed-data) against DDP's on an "
-            f"MLP, and {percent(skewed_data.ratio(results, plain))} without the correction, but far more on "
-            "a GRU; 8 bytes of memory per parameter"
-        ),
-    ]
-    yield [
+        f"Loss [{percent(skewed_data.ratio(results, corrected))}](evidence.md#skewed-data) against DDP's on an "
+        f"MLP, and {percent(skewed_data.ratio(results, plain))} without the correction, but far more on "
+        "a GRU; 8 bytes of memory per parameter",
+    )
+    yield Goal(
         "The same, uncompressed, for an MLP",
         "[`LocalSGDStrategy`](methods/local_sgd.md), at its defaults",
         f"{fewer('Local SGD')}, on four ranks",
         f"{loses('Local SGD')} points of accuracy; {loses('Local SGD, skewed')} on skewed data",
-    ]
+    )
 
 
-def _faulty_rank(folder: Path) -> list[str]:
+def _faulty_rank(folder: Path) -> Goal:
     runs = json.loads((folder / "faulty_ranks.json").read_text(encoding="utf-8"))
     ddp = {
         (x["fault"], x["rate"]): x["loss"] or math.inf for x in runs if x["num_byzantine"] is None
@@ -153,34 +178,44 @@ def _faulty_rank(folder: Path) -> list[str]:
     named, accused = (
         f"{sum(bool(x['named']) for x in each)} of {len(each)}" for each in (found, clean)
     )
-    return [
-        FAULTY_RANK,
+    return Goal(
+        "Find a faulty rank",
         "[`ByzantineStrategy`](methods/byzantine.md) with its monitor",
         f"Names the faulty rank for {named} simulated faults that raise DDP's loss over 10%",
         f"Slower steps; {accused} clean runs accuse a rank (one model, which also set the thresholds)",
-    ]
+        "**Faulty rank.** With one faulty rank of four, `ByzantineStrategy` and its monitor "
+        f"[name that rank](experiments/byzantine.md#planted-faults) for {named} simulated faults that raise DDP's "
+        f"loss by over 10%, and raise a false alarm in {accused} clean runs (one small model, on which the "
+        "thresholds were also chosen). On fast links, its steps are slower than DDP's.",
+    )
 
 
-def _collapse(folder: Path) -> list[str]:
+def _collapse(folder: Path) -> Goal:
+    file = folder / "features_small.md"
+
     def warnings(truth: str, validation: str = "With validation") -> str:
-        findings = column(folder / "features_small.md", validation, "", truth)
+        findings = column(file, validation, "", truth)
         return f"{sum(each.startswith('**') for each in findings)} of {len(findings)}"
 
-    return [
-        COLLAPSE,
+    return Goal(
+        "Notice a collapse of features",
         "[`RankMonitor`](methods/rank_collapse.md#collapsed-features-and-dead-units)",
         f"Warns in {warnings('collapsed')} small runs that collapsed totally, and {warnings('healthy')} healthy ones",
         f"Misses a partial collapse; without validation, it warns in {warnings('collapsed', 'Without')}",
-    ]
+        "**Rank collapse.** In short runs with a validation loop, `RankMonitor` "
+        f"[warns](experiments/rank_collapse.md#features) for {warnings('collapsed')} models whose features became the "
+        f"same for every input, and for {warnings('healthy')} healthy ones. It misses a partial collapse, and "
+        f"takes {_percent_range(column(file, 'Overhead'))} of these runs' time.",
+    )
 
 
-def _backdoors(file: Path) -> list[str]:
+def _backdoors(file: Path) -> Goal:
     def flagged(kind: str) -> str:
         return " of ".join(str(sum(map(int, column(file, x, kind)))) for x in ("flagged", "models"))
 
-    return [
-        BACKDOORS,
+    return Goal(
+        "Screen a classifier for backdoors",
         "[`lightning-sgd scan`](methods/noise_titration.md#trigger-search)",
         f"Flags {flagged('patch')} patch and {flagged('blended')} blended backdoors",
         f"Flags {flagged('clean')} clean models; misses source-specific and warping backdoors",
-    ]
+    )

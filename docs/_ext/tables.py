@@ -49,6 +49,7 @@ HEADINGS = {
 }
 API_SECTIONS = (*CATALOGUE, *GROUPS, Group(title="Estimators", symbols=lightning_sgd.ESTIMATORS))
 SIGNS = {"works": "✓", "refused": "rejected", "": "–"}
+WORDS = {"works": "tested", "refused": "rejected", "": "no test"}
 OWN_ROWS = {
     "HardSampleMonitor": (
         "hard_samples",
@@ -106,12 +107,6 @@ def _kind(method: Method) -> str:
     return "strategy" if "strategy" in kinds else kinds[0]
 
 
-def headlines() -> str:
-    """Make the README's table of gains, with links that start from there."""
-    rows = (row[1:] for row in goals.rows(DOCS / "results") if row[0] in goals.HEADLINES)
-    return table(goals.HEADER[1:], rows).replace("](", "](docs/")
-
-
 def source_links(method: Method) -> str:
     """Make the line of a card that links to the functional core and to the adapters."""
     core = _source_file(import_module(f"lightning_sgd.functional.{method.core}"))
@@ -144,27 +139,57 @@ def _gallery_row(m: Method) -> list[str]:
 
 
 def compatibility(pairs: Mapping[str, Mapping[str, str]]) -> str:
-    """Make the tables of what works together: one for each kind of plug-in, with a row per feature."""
+    """Say for each kind of plug-in which features work with all of them, and tabulate the exceptions."""
     parts = []
     for kind, heading in HEADINGS.items():
         names = [plugin.name for plugin in plugins(kind)]
-        rows = (
-            [feature, _summarise(names, statuses)]
-            for feature, statuses in pairs.items()
-            if not feature.startswith((SHARDING, PAIRS, COMBINATIONS)) and statuses.keys() & names
-        )
-        parts.append(f"### {heading}\n\n{_quoted(names)}.\n\n{table(['Feature', heading], rows)}")
+        common = []
+        exceptions = []
+        for feature, statuses in pairs.items():
+            if feature.startswith((SHARDING, PAIRS, COMBINATIONS)) or not statuses.keys() & names:
+                continue
+            if all(statuses.get(name) == "works" for name in names):
+                common.append(feature)
+            else:
+                exceptions.append([feature, _summarize(names, statuses)])
+        parts.append(f"### {heading}\n\nThese are {_quoted(names)}.\n")
+        parts.append(f"Each of them is tested for: {'; '.join(sorted(common, key=str.lower))}.\n")
+        if exceptions:
+            parts.append(table(["Other features", heading], exceptions))
     return "\n".join(parts)
 
 
-def _summarise(names: Sequence[str], statuses: Mapping[str, str]) -> str:
+def _summarize(names: Sequence[str], statuses: Mapping[str, str]) -> str:
     """Say what holds for most plug-ins, and name the others."""
     groups: dict[str, list[str]] = {}
     for name in names:
-        groups.setdefault(SIGNS[statuses[name]] if name in statuses else "no test", []).append(name)
-    usual, *others = sorted(groups, key=lambda sign: -len(groups[sign]))
-    exceptions = [f"{_quoted(groups[sign])}: {sign}" for sign in others]
+        groups.setdefault(WORDS[statuses.get(name, "")], []).append(name)
+    usual, *others = sorted(groups, key=lambda word: -len(groups[word]))
+    exceptions = [f"{_quoted(groups[word])}: {word}" for word in others]
     return "; ".join([*exceptions, f"{'the others' if others else 'all'}: {usual}"])
+
+
+def with_strategies(pairs: Mapping[str, Mapping[str, str]], beginning: str) -> str:
+    """Name the plug-ins that work under every strategy, and give each of the others a sentence."""
+    strategies = [plugin.name for plugin in plugins("strategy")]
+    by_strategy = {name: pairs.get(f"{beginning}`{name}`", {}) for name in strategies}
+    common = []
+    exceptions = []
+    for name in _in_order(by_strategy.values()):
+        statuses = {strategy: each.get(name, "") for strategy, each in by_strategy.items()}
+        if set(statuses.values()) == {"works"}:
+            common.append(name)
+        else:
+            exceptions.append(f"- `{name}` under {_summarize(strategies, statuses)}.")
+    sentence = f"These pass under every strategy: {_quoted(common)}."
+    return "\n".join([sentence, "", *exceptions])
+
+
+def _in_order(statuses: Iterable[Mapping[str, str]]) -> list[str]:
+    """List the plug-ins that have a status. Optimizers come first, since most readers look for them."""
+    kinds = {plugin.name: plugin.kind for plugin in plugins()}
+    names = {name for each in statuses for name in each}
+    return sorted(names, key=lambda name: (kinds[name] != "optimizer", kinds[name], name))
 
 
 def _quoted(names: Iterable[str]) -> str:
@@ -178,13 +203,9 @@ def by_plugin(pairs: Mapping[str, Mapping[str, str]], beginning: str) -> str:
         for feature, statuses in pairs.items()
         if feature.startswith(beginning)
     }
-    kinds = {plugin.name: plugin.kind for method in CATALOGUE for plugin in method.plugins}
-    names = {name for statuses in ways.values() for name in statuses}
-    # Optimizers first: they are what most readers look for.
-    in_order = sorted(names, key=lambda name: (kinds[name] != "optimizer", kinds[name], name))
     rows = (
         [f"`{name}`", *(SIGNS[statuses.get(name, "")] for statuses in ways.values())]
-        for name in in_order
+        for name in _in_order(ways.values())
     )
     return table(["Plug-in", *ways], rows)
 
@@ -323,13 +344,13 @@ def _tested() -> dict[str, dict[str, str]]:
 GENERATED: Mapping[str, Callable[[], str]] = {
     "api": api,
     "claims": lambda: claims(DOCS / "results"),
-    "combinations": lambda: by_plugin(_tested(), COMBINATIONS),
+    "combinations": lambda: with_strategies(_tested(), COMBINATIONS),
     "compatibility": lambda: compatibility(_tested()),
     "few_bits": lambda: table(few_bits.HEADER, few_bits.rows(gains.Results(DOCS / "results"))),
     "gains": lambda: table(gains.HEADER, gains.rows(DOCS / "results")),
     "gallery": gallery,
     "goals": lambda: table(goals.HEADER, goals.rows(DOCS / "results")),
-    "headlines": headlines,
+    "headlines": lambda: goals.headlines(DOCS / "results"),
     "metric_keys": metric_keys,
     "overview": overview,
     "papers": lambda: verdicts(DOCS / "results"),
@@ -340,7 +361,7 @@ GENERATED: Mapping[str, Callable[[], str]] = {
     "skewed_data": lambda: table(
         skewed_data.HEADER, skewed_data.rows(gains.Results(DOCS / "results"))
     ),
-    "strategies": lambda: by_plugin(_tested(), PAIRS),
+    "strategies": lambda: with_strategies(_tested(), PAIRS),
     "strategy_losses": lambda: table(
         strategy_losses.HEADER, strategy_losses.rows(gains.Results(DOCS / "results"))
     ),

@@ -82,7 +82,7 @@ def test_bf16_mixed(subject, tmp_path):
 
 # torch looks at `.grad` of whatever a compiled layer gets, in any training, and warns itself.
 @pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor that is not a leaf")
-@pytest.mark.compatible("torch.compile of a module")
+@pytest.mark.compatible("torch.compile of a submodule (eager backend)")
 def test_compiled_modules(subject, tmp_path):
     checks.check_compiled_modules(subject, tmp_path)
 

@@ -269,7 +269,7 @@ def test_sparse_gradients_are_refused(make, plugin):
         optimizer.step()
 
 
-@pytest.mark.compatible("torch.compile of a module")
+@pytest.mark.compatible("torch.compile of a submodule (eager backend)")
 def test_a_compiled_module_trains_alike(make):
     # The eager backend runs the tracing, which is what an optimizer could disturb, without a C++ compiler.
     torch.manual_seed(0)

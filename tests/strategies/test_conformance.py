@@ -309,7 +309,7 @@ def test_fast_dev_run(make, tmp_path):
     assert_equal_at_the_end(run)
 
 
-@pytest.mark.compatible("torch.compile of a module")
+@pytest.mark.compatible("torch.compile of a submodule (eager backend)")
 def test_compiled_modules(make, tmp_path):
     warm_up_compiler()
     module = Regression(sgd)

@@ -67,7 +67,7 @@ def one_script(tmp_path_factory):
 
 
 @pytest.mark.ranks
-@pytest.mark.compatible("a script with Lightning's launcher; fit twice, then test")
+@pytest.mark.compatible("a script with Lightning's launcher, two fits and a test")
 def test_a_script_that_fits_twice(plugin, one_script):
     assert_trained(plugin.name, *one_script)
 
