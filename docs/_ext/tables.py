@@ -180,7 +180,7 @@ def with_strategies(pairs: Mapping[str, Mapping[str, str]], beginning: str) -> s
         if set(statuses.values()) == {"works"}:
             common.append(name)
         else:
-            exceptions.append(f"- `{name}` under {_summarize(strategies, statuses)}.")
+            exceptions.append(f"- `{name}` with {_summarize(strategies, statuses)}.")
     sentence = f"These pass under every strategy: {_quoted(common)}."
     return "\n".join([sentence, "", *exceptions])
 
