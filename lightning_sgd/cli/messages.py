@@ -73,7 +73,8 @@ def _refused_value(message: str, option: str, settings: Sequence[Setting]) -> st
     if given is None:
         return None
     place = _place(option, given[1], settings)
-    if base := NO_SUBCLASS.search(message):
+    # What follows the value is about the other types of an outer union.
+    if base := NO_SUBCLASS.search(message, endpos=given.start()):
         return f"invalid value '{given[1]}' for {place}: not a subclass of {base[1]}"
     if cause := _NO_FUNCTION.search(message):
         return f"invalid value '{given[1]}' for {place}: {cause[1]}"

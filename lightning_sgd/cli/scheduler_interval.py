@@ -24,11 +24,13 @@ from lightning_sgd.cli.class_names import resolve
 INTERVAL = "interval"
 
 
-def add_interval_argument(parser: ArgumentParser, cls: object) -> None:
+def add_interval_argument(
+    parser: ArgumentParser, cls: object, nested_key: str | None = None
+) -> None:
     """Add ``--interval`` to the parser of a class's arguments, if the class is a scheduler."""
     if _needs_interval(cls):
         parser.add_argument(
-            f"--{INTERVAL}",
+            f"--{nested_key}.{INTERVAL}" if nested_key else f"--{INTERVAL}",
             type=Literal["step", "epoch"] | None,
             default=argparse.SUPPRESS,
             help=(
@@ -41,7 +43,7 @@ def add_interval_argument(parser: ArgumentParser, cls: object) -> None:
 def accept_interval(parser: ArgumentParser) -> None:
     """Let the option ``--lr_scheduler`` read and write ``interval`` beside ``class_path``."""
     (action,) = (each for each in parser._actions if each.dest == "lr_scheduler")
-    # Not `wrap`, since the parser is pickled for spawned ranks.
+    # Not `wrap`, which would keep the callback that saves the config from being pickled.
     patches = Patches()
     patches.replace(action, "_check_type", _around(action._check_type, _read))  # type: ignore[attr-defined]  # private
     patches.replace(action, "serialize", _around(action.serialize, _write))  # type: ignore[attr-defined]  # private

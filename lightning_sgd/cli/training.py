@@ -81,12 +81,15 @@ class Parser(LightningArgumentParser):
             super().error(message, ex)
         raise UsageError(message) from ex
 
-    def add_class_arguments(self, class_type: Any, *args: Any, **kwargs: Any) -> list[str]:
+    def add_class_arguments(
+        self, class_type: Any, nested_key: str | None = None, *args: Any, **kwargs: Any
+    ) -> list[str]:
         """Add the arguments of a class, and ``interval`` to those of the scheduler in ``lr_scheduler``."""
-        names: list[str] = super().add_class_arguments(class_type, *args, **kwargs)
-        # A scheduler inside another object is instantiated by jsonargparse, with all of its arguments.
-        if kwargs.get("instantiate") is False:
-            add_interval_argument(self, class_type)
+        names: list[str] = super().add_class_arguments(class_type, nested_key, *args, **kwargs)
+        # Not for a scheduler inside another object, which jsonargparse instantiates with all of its arguments.
+        is_help = nested_key in {"lr_scheduler", "lr_scheduler.init_args"}
+        if is_help or kwargs.get("instantiate") is False:
+            add_interval_argument(self, class_type, nested_key)
         return names
 
 

@@ -71,6 +71,7 @@ def printed(command, capsys, *words):
         (["-c", "folder/outer.yaml"], NUM_STEPS),
         (["--lr_scheduler", "folder/inner.yaml"], NUM_STEPS),
         (["--lr_scheduler", PER_STEP], NUM_STEPS),
+        (["--lr_scheduler.interval=step", "-c", "plain.yaml"], NUM_STEPS),
         (["--lr_scheduler=EveryFewLR", "--lr_scheduler.interval=2"], 1),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else value,
@@ -189,6 +190,23 @@ def test_a_mistake_is_named_in_one_line(complaint, scheduler, line):
     assert complaint(*words).startswith(line)
 
 
+@pytest.mark.parametrize(
+    ("name", "expected"), [("interval", "'step', 'epoch'"), ("total_iters", "int")]
+)
+def test_a_wrong_option_names_what_is_expected(complaint, name, expected):
+    line = complaint(
+        "fit", "--model=Descent", "--lr_scheduler=LinearLR", f"--lr_scheduler.{name}=x"
+    )
+    assert line.startswith(f"invalid value 'x' for option '--lr_scheduler.{name}': expected ")
+    assert expected in line
+
+
+def test_the_help_of_a_scheduler_lists_it(command, capsys):
+    with pytest.raises(SystemExit):
+        command("fit", "--lr_scheduler.help", "LinearLR")
+    assert re.search(r"--lr_scheduler\.(init_args\.)?interval", capsys.readouterr().out)
+
+
 @pytest.mark.usefixtures("files")
 def test_a_scheduler_without_an_optimizer_warns():
     with pytest.warns(NoEffectWarning, match="`lr_scheduler` has no effect without `optimizer`"):
@@ -206,7 +224,7 @@ def test_a_study_keeps_and_overrides_it(fit):
 
 
 @pytest.mark.usefixtures("files")
-def test_the_callback_that_saves_the_config_can_be_sent_to_a_spawned_rank():
+def test_the_callback_that_saves_the_config_can_be_pickled():
     built = Preview(
         "fit", "--model=Descent", "--optimizer=SGD", "--seed_everything=0", "-c", "step.yaml"
     )
