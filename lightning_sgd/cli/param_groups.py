@@ -54,6 +54,10 @@ class ParamGroupsMixin(OptimizerHookMixin):
             help="If false, disable weight decay for biases, normalization layers and scale parameters.",
         )
 
+    def _hand_over(self) -> Callable[..., Any]:
+        """Return the function that gives the optimizer and the scheduler to Lightning."""
+        return self.configure_optimizers
+
     def _attach_optimizer(self, subcommand: str | None) -> None:
         """Give the model an optimizer that is built from groups, and after ``configure_model``."""
         groups = config_value(self, "param_groups", instantiated=True) or []
@@ -82,7 +86,7 @@ class ParamGroupsMixin(OptimizerHookMixin):
                 f"`{type(model).__name__}.{name}` will be overridden by `{type(self).__name__}.{name}`."
             )
         scheduler = next(iter(schedulers), None)
-        recipe = _Recipe(optimizers[0], scheduler, groups, decays, self.configure_optimizers)
+        recipe = _Recipe(optimizers[0], scheduler, groups, decays, self._hand_over())
         if not is_overridden("configure_model", model) and list(model.parameters()):
             recipe.build(model)  # reports wrong settings before ranks are started
         # Lightning asks for the code behind the attribute, and pickling for its name.

@@ -51,10 +51,14 @@ def accept_interval(parser: ArgumentParser) -> None:
 
 def pop_interval(scheduler: Namespace | None) -> str | None:
     """Remove ``interval`` from the parsed settings of a scheduler and return it, unless the constructor takes it."""
-    if not scheduler or not _needs_interval(resolve(scheduler["class_path"], ())):
+    if not scheduler or not _needs_interval(_class_of(scheduler)):
         return None
     interval: str | None = scheduler.get("init_args", {}).pop(INTERVAL, None)
     return interval
+
+
+def _class_of(scheduler: Namespace) -> object:
+    return resolve(scheduler["class_path"], ())
 
 
 @cache
@@ -76,17 +80,26 @@ def _around(method: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable
 def _read(check: Callable[..., Any], value: object, **kwargs: Any) -> Any:
     settings = _as_mapping(value)
     init_args = settings.get("init_args") or {}
+    if not isinstance(init_args, dict):  # left to the parser's error
+        return check(value, **kwargs)
+    is_given = INTERVAL in settings or INTERVAL in init_args
     # Without either of these keys, jsonargparse already takes all keys for `init_args`.
-    has_sections = "class_path" in settings or "init_args" in settings
-    if INTERVAL in settings and has_sections and isinstance(init_args, dict):
+    if INTERVAL in settings and ("class_path" in settings or "init_args" in settings):
         interval = settings.pop(INTERVAL)
         # A study's overrides go to `init_args`, and take precedence.
         value = settings | {"init_args": {INTERVAL: interval} | init_args}
-    return check(value, **kwargs)
+
+    before = (kwargs.get("cfg") or {}).get("lr_scheduler")
+    had_own = isinstance(before, Namespace) and not _needs_interval(_class_of(before))
+    scheduler = check(value, **kwargs)
+    if had_own and not is_given and scheduler and _needs_interval(_class_of(scheduler)):
+        # jsonargparse would carry over what was meant for the constructor of the earlier class.
+        scheduler[f"init_args.{INTERVAL}"] = None
+    return scheduler
 
 
 def _as_mapping(value: object) -> dict[str, Any]:
-    """Return a copy of the settings, which may be inline YAML or the name of a file; empty if they are no mapping."""
+    """Return a copy of the settings, which may be inline YAML or the name of a file; empty if they are not a mapping."""
     if isinstance(value, str):
         text = value
         with suppress(OSError, ValueError):  # inline YAML may be too long for a file name

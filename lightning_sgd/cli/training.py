@@ -8,8 +8,9 @@ import logging
 import os
 import sys
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Literal, NoReturn
@@ -339,22 +340,24 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
                 raise
             raise UsageError(message) from error
 
-    def _attach_optimizer(self, subcommand: str | None) -> None:
-        self._interval = pop_interval(config_value(self, "lr_scheduler", instantiated=True))
-        super()._attach_optimizer(subcommand)
+    def _hand_over(self) -> Callable[..., Any]:
+        interval = pop_interval(config_value(self, "lr_scheduler", instantiated=True))
+        return partial(self.configure_optimizers, interval=interval)
 
-    def configure_optimizers(  # type: ignore[override]  # static in LightningCLI
-        self,
-        lightning_module: LightningModule,  # noqa: ARG002 - the signature is LightningCLI's
+    @staticmethod
+    def configure_optimizers(
+        lightning_module: LightningModule,  # noqa: ARG004 - the signature is LightningCLI's
         optimizer: Optimizer,
         lr_scheduler: LRSchedulerTypeUnion | None = None,
+        *,
+        interval: str | None = None,
     ) -> Any:
         """Hand optimizer and scheduler to Lightning, with the interval that the config or the scheduler asks for."""
         if lr_scheduler is None:
             return optimizer
         settings = {
             "scheduler": lr_scheduler,
-            "interval": self._interval or getattr(lr_scheduler, "interval", "epoch"),
+            "interval": interval or getattr(lr_scheduler, "interval", "epoch"),
         }
         if is_instance(lr_scheduler, ReduceLROnPlateau):
             settings["monitor"] = lr_scheduler.monitor

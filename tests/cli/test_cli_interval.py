@@ -33,6 +33,7 @@ FILES = {
     "arguments.yaml": "lr_scheduler: {init_args: {gamma: 0.5}, interval: step}",
     "default.yaml": "lr_scheduler: {interval: null}",
     "other.yaml": "lr_scheduler: {class_path: ExponentialLR, init_args: {gamma: 0.5}}",
+    "own.yaml": "lr_scheduler: {class_path: ChosenIntervalLR, init_args: {interval: step}}",
     "folder/outer.yaml": "lr_scheduler: inner.yaml",
     "folder/inner.yaml": PER_STEP,
 }
@@ -68,6 +69,10 @@ def printed(command, capsys, *words):
         (["-c", "step.yaml", "--lr_scheduler.gamma=0.25"], 2 * NUM_STEPS),
         (["-c", "step.yaml", "-c", "other.yaml"], NUM_STEPS),
         (["-c", "step.yaml", "--lr_scheduler=ExponentialLR"], NUM_STEPS),
+        (["-c", "own.yaml"], NUM_STEPS),
+        (["-c", "own.yaml", "-c", "plain.yaml"], 2),
+        (["-c", "own.yaml", "-c", "step.yaml"], NUM_STEPS),
+        (["-c", "own.yaml", "--lr_scheduler=ExponentialLR", "--lr_scheduler.gamma=0.5"], 2),
         (["-c", "folder/outer.yaml"], NUM_STEPS),
         (["--lr_scheduler", "folder/inner.yaml"], NUM_STEPS),
         (["--lr_scheduler", PER_STEP], NUM_STEPS),

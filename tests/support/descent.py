@@ -115,6 +115,14 @@ class EveryFewLR(StepLR):
         super().__init__(optimizer, step_size=interval, gamma=0.5)
 
 
+class ChosenIntervalLR(StepLR):
+    """A scheduler whose constructor sets the attribute ``interval``."""
+
+    def __init__(self, optimizer: torch.optim.Optimizer, interval: str) -> None:
+        self.interval = interval
+        super().__init__(optimizer, step_size=1, gamma=0.5)
+
+
 class Witness(Callback):
     """Keeps the learning rate that training ended with.
 
