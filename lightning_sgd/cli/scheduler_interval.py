@@ -99,7 +99,7 @@ def _read(check: Callable[..., Any], value: object, **kwargs: Any) -> Any:
 
 
 def _as_mapping(value: object) -> dict[str, Any]:
-    """Return a copy of the settings, which may be inline YAML or the name of a file; empty if they are not a mapping."""
+    """Return a copy of a mapping, which may be given as inline YAML or as a file; empty for any other value."""
     if isinstance(value, str):
         text = value
         with suppress(OSError, ValueError):  # inline YAML may be too long for a file name
