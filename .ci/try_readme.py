@@ -1,4 +1,4 @@
-"""Run the README's quick start in the working directory: by its commands, in a plain LightningCLI, and in Python."""
+"""Run the README's quick start, from an empty folder: by its commands, in a plain LightningCLI, and in Python."""
 
 import re
 import shlex

@@ -55,7 +55,9 @@ def lead(results: Results, card: str) -> str:
             losses = _ratios(results, setting)
             worst = max(losses, key=losses.__getitem__)
             extent = f"{percent(min(losses.values()))} to {percent(losses[worst])}"
-            lines.append(f"- `{name}`: **{extent}**. The model with the largest gap is {MODELS[worst]}.")
+            lines.append(
+                f"- `{name}`: **{extent}**. The model with the largest gap is {MODELS[worst]}."
+            )
     conditions = (
         "This is the test loss relative to DDP's on [five small models](../evidence.md#choosing-a-strategy), "
         "with four ranks, IID data, equal steps and DDP's learning rate:"
