@@ -42,11 +42,12 @@ def add_interval_argument(
 
 def accept_interval(parser: ArgumentParser) -> None:
     """Let the option ``--lr_scheduler`` read and write ``interval`` beside ``class_path``."""
-    (action,) = (each for each in parser._actions if each.dest == "lr_scheduler")
+    # Its class is private in jsonargparse.
+    action: Any = {each.dest: each for each in parser._actions}["lr_scheduler"]
     # Not `wrap`, which would keep the callback that saves the config from being pickled.
     patches = Patches()
-    patches.replace(action, "_check_type", _around(action._check_type, _read))  # type: ignore[attr-defined]  # private
-    patches.replace(action, "serialize", _around(action.serialize, _write))  # type: ignore[attr-defined]  # private
+    patches.replace(action, "_check_type", _around(action._check_type, _read))
+    patches.replace(action, "serialize", _around(action.serialize, _write))
 
 
 def pop_interval(scheduler: Namespace | None) -> str | None:
