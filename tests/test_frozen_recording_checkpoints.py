@@ -1,4 +1,4 @@
-"""Checkpoints of 0.2.0 to 0.6.0 keep resuming, with the state that each of these releases added.
+"""Checkpoints of 0.2.0 to 0.7.0 keep resuming, with the state that each of these releases added.
 
 ``middle.ckpt`` lies inside an epoch, a round and a measurement interval; ``end.ckpt`` is that release's uninterrupted
 run at its end.
@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import shutil
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import partial, reduce
+from operator import getitem
 from unittest.mock import patch
 
 import pytest
@@ -25,7 +26,7 @@ from support.frozen_checkpoints import (
     round_as_in_0_5_0,
 )
 from support.strategy_training import FORK, sgd
-from support.training import NormalizedRegression, Regression, trainer
+from support.training import NormalizedRegression, Regression, batches, trainer
 from support.watching import assert_equal
 from torch.nn.utils import parameters_to_vector
 
@@ -85,6 +86,34 @@ class WithFaultyRank(Regression):
         return loss * torch.nan if is_faulty else loss
 
 
+class WithZeroGradients(Regression):
+    """From step 12 on, the gradients of the last rank are zero."""
+
+    def training_step(self, batch, batch_idx):
+        loss = super().training_step(batch, batch_idx)
+        is_last = self.global_rank == self.trainer.world_size - 1
+        return 0 * loss if is_last and self.global_step >= 12 else loss
+
+
+class Collapsing(NormalizedRegression):
+    """From step 6 on, the first layer gives the same output for every input."""
+
+    def forward(self, x):
+        hidden = self.net[:3](x)
+        if self.global_step >= 6:
+            hidden = 0 * hidden + 1
+        return self.net[3:](hidden)
+
+    def training_step(self, batch, batch_idx):
+        return torch.nn.functional.mse_loss(self(batch[0]), batch[1])
+
+    def validation_step(self, batch, batch_idx):
+        self(batch[0])
+
+    def val_dataloader(self):
+        return batches()
+
+
 class RollsBack(Callback):
     """Returns to the weights of step 12 twice: before ``middle.ckpt``, and after it."""
 
@@ -105,7 +134,10 @@ class RollsBack(Callback):
 
 @dataclass
 class Case:
-    """``recorded`` is what the state of a recorder with ``source="auto"`` must contain."""
+    """``recorded`` is what the state of a recorder with ``source="auto"`` must contain.
+
+    ``holds`` is a path of keys to the state for which the case exists, in its callback or in its strategy on rank 0.
+    """
 
     callback: object = None
     strategy: object = None
@@ -114,6 +146,7 @@ class Case:
     recorded: dict | None = None
     optimizer: object = sgd
     release: str = "d914324b"
+    holds: tuple = ()
 
 
 CASES = {
@@ -193,6 +226,39 @@ OF_0_6_0 = {
     "hard_samples-failures": Case(partial(HardSampleMonitor, **MEASURED), module=WithFailedSamples),
 }
 CASES |= {name: replace(case, release="e640632b") for name, case in OF_0_6_0.items()}
+OF_0_7_0 = {
+    "gossip_pga-samples": Case(
+        strategy=partial(GossipPGAStrategy, period=4, lr_compensation=True),
+        optimizer=ADAM,
+        holds=("lr_samples", 0),
+    ),
+    "rank-collapse": Case(
+        partial(RankMonitor, min_side=4, **MEASURED),
+        module=Collapsing,
+        holds=("features", "collapse", "verdict", "first_collapse"),
+    ),
+    "tail_index-norms": Case(
+        partial(TailIndexMonitor, source="microbatches", **MEASURED),
+        settings={"accumulate_grad_batches": 7},
+        holds=("norms", "histories", 0, "recent"),
+    ),
+    "tail_index-zeros": Case(
+        partial(TailIndexMonitor, **MEASURED),
+        module=WithZeroGradients,
+        holds=("recorder", "zeros", 0, "since"),
+    ),
+    "byzantine-zeros": Case(
+        partial(ByzantineMonitor, every_n_steps=8, max_overhead=None),
+        ByzantineStrategy,
+        WithZeroGradients,
+        holds=("zeros", "counts", 1),
+    ),
+    "hard_samples-relative": Case(
+        partial(HardSampleMonitor, **MEASURED), holds=("table", "relative_sums", 0)
+    ),
+}
+CASES |= {name: replace(case, release="efd5bfb9") for name, case in OF_0_7_0.items()}
+WITH_BLOCKS_PER_TENSOR = OF_0_6_0 | OF_0_7_0
 each_case = pytest.mark.parametrize(
     "name",
     [pytest.param(x, marks=[pytest.mark.ranks] if CASES[x].strategy else []) for x in CASES],
@@ -240,9 +306,18 @@ def stored(name, root, request, tmp_path_factory):
     return kept
 
 
+def plugin_state(case, checkpoint):
+    if case.callback:
+        (state,) = checkpoint["callbacks"].values()
+        return state
+    return checkpoint[KEY]["ranks"][0][KEY]["own"]
+
+
 @each_case
 def test_a_checkpoint_loads_whole(name, stored, tmp_path):
     case, expected = CASES[name], content(stored / "middle.ckpt")
+    if case.holds:
+        assert reduce(getitem, case.holds, plugin_state(case, expected))
     if case.recorded:
         (state,) = expected["callbacks"].values()
         assert case.recorded.items() <= state["recorder"].items()
@@ -254,7 +329,7 @@ def test_a_checkpoint_loads_whole(name, stored, tmp_path):
     train(case, tmp_path, stored / "middle.ckpt", SaveLoaded)
     for rank in expected.get(KEY, {}).get("ranks", []):
         del rank[KEY]["random"]  # applied only at the first batch
-        if name in OF_0_6_0:
+        if name in WITH_BLOCKS_PER_TENSOR:
             continue
         for sums in rank[KEY].get("own", {}).get("lr_sums", []):  # with the gain of the quantizer
             sums[:] = min(sums[3] / sums[2], 1) ** 2 * sums[0], sums[1]
@@ -275,7 +350,7 @@ def hypotheses_of(state):
 
 @each_case
 def test_a_checkpoint_resumes_to_what_the_release_reached(name, stored, tmp_path, monkeypatch):
-    if name not in OF_0_6_0:
+    if name not in WITH_BLOCKS_PER_TENSOR:
         round_as_in_0_5_0(monkeypatch)
     train(CASES[name], tmp_path, stored / "middle.ckpt")
     ours, expected = (content(place / "end.ckpt") for place in (tmp_path, stored))

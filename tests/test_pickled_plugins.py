@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 from lightning.pytorch import Callback
-from support.pickled_plugins import ONLY_IN_MAIN_PROCESS, build, cases, fit
+from support.pickled_plugins import MODULES, ONLY_IN_MAIN_PROCESS, build, cases, fit
 
 from lightning_sgd import RankMonitor
 
@@ -98,14 +98,27 @@ def test_a_plugin_that_a_release_has_pickled_works(case, tmp_path, is_full_matri
         torch.testing.assert_close(values, expected[moment][0], equal_nan=True)
 
 
-@pytest.mark.parametrize("release", ["58f51b58", "e640632b"])
-def test_no_stored_pickle_is_left_out(release):
+@pytest.mark.parametrize(
+    ("release", "num_cases"), [("58f51b58", 37), ("e640632b", 37), ("efd5bfb9", 41)]
+)
+def test_no_stored_pickle_is_left_out(release, num_cases):
     with zipfile.ZipFile(
         Path(__file__).parent / "checkpoints" / release / "plugins.zip"
     ) as archive:
         names = archive.namelist()
-    assert len(names) == 2 * 37
+    assert len(names) == 2 * num_cases
     assert {name.partition("/")[0] for name in names} <= set(cases())
+
+
+def test_the_pickles_of_0_7_0_keep_what_their_runs_have_found():
+    with zipfile.ZipFile(Path(__file__).parent / "checkpoints/efd5bfb9/plugins.zip") as archive:
+        rank, tail, samples = (pickle.loads(archive.read(f"{case}/used")) for case in MODULES)
+    assert "feature_collapse" in {finding.code for finding in rank.findings}
+    assert rank.state_dict()["features"]["collapse"]["verdict"]["first_collapse"]
+    norms = tail.state_dict()["recorder"]
+    assert norms["histories"][0]["recent"]
+    assert norms["zeros"][0]["since"] == 6
+    assert not torch.allclose(samples.ranking_scores, samples.scores)
 
 
 class Reopening:

@@ -7,6 +7,7 @@ plug-in, ``end.ckpt`` by the same training at its end. Later versions must resum
 from __future__ import annotations
 
 from functools import partial
+from pathlib import Path
 
 import torch
 from lightning.pytorch import Callback, LightningDataModule, seed_everything
@@ -79,6 +80,14 @@ class SaveLoaded(Save):
     def on_train_start(self, trainer, pl_module):
         trainer.save_checkpoint(self.folder / "loaded.ckpt")
         trainer.should_stop = True
+
+
+class SaveHere(Save):
+    """Writes to the working directory after steps 23 and 35. Stored configs name this class."""
+
+    def __init__(self):
+        super().__init__(Path())
+        self.due = {23: "middle.ckpt", 35: "end.ckpt"}
 
 
 def train(plugin, settings, folder, resume=None, saver=Save, change=None):

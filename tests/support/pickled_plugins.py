@@ -1,7 +1,7 @@
 """Pickles of every public callback and strategy, from before and after a ``fit``.
 
 After a release, call :func:`store` with ``tests/checkpoints/COMMIT/plugins.zip``. Stored pickles refer to
-:class:`Classifier`, and to the keys of ``VARIANTS``.
+the modules below, and to the keys of ``VARIANTS``.
 """
 
 import inspect
@@ -29,6 +29,10 @@ VARIANTS = {
     "LocalSGDStrategy.tail": {"period": None, "average": "tail"},
     "LocalSGDStrategy.int2": {"period": 2, "compression": "int2", "lr_compensation": True},
     "OverlapLocalSGDStrategy.delayed": {"period": 2, "outer_optimizer": "delayed_average"},
+    "GossipPGAStrategy.compensated": {"period": 4, "lr_compensation": True},
+    "RankMonitor.collapsed": {"min_side": 4, "every_n_steps": 4},
+    "TailIndexMonitor.zeros": {"every_n_steps": 4},
+    "HardSampleMonitor.regression": {},
 }
 """Settings that give a plug-in other parts than those of ``SETTINGS`` do."""
 
@@ -57,6 +61,36 @@ class Classifier(LightningModule):
         return torch.optim.SGD(self.parameters(), 0.05)
 
 
+class Collapsed(Classifier):
+    def forward(self, x):
+        hidden = self.net[:3](x)
+        if self.global_step >= 6:
+            hidden = 0 * hidden + 1
+        return self.net[3:](hidden)
+
+    def validation_step(self, batch, batch_idx):
+        self(batch[0])
+
+
+class WithZeroGradients(Classifier):
+    def training_step(self, batch, batch_idx):
+        loss = super().training_step(batch, batch_idx)
+        return loss if self.global_step < 6 else 0 * loss
+
+
+class Regressor(Classifier):
+    def training_step(self, batch, batch_idx):
+        return nn.functional.mse_loss(self(batch[0]), batch[0][:, :4])
+
+
+MODULES = {
+    "RankMonitor.collapsed": Collapsed,
+    "TailIndexMonitor.zeros": WithZeroGradients,
+    "HardSampleMonitor.regression": Regressor,
+}
+"""The cases that need another module than :class:`Classifier`."""
+
+
 class Student(lightning_sgd.TeacherStudent):
     configure_optimizers = Classifier.configure_optimizers
 
@@ -80,7 +114,7 @@ def build(case, **more):
 def fit(case, plugin, folder):
     """Train a new model on one rank; return its weights and the logged metrics."""
     seed_everything(0, verbose=False)
-    module = Classifier()
+    module = MODULES.get(case, Classifier)()
     x = torch.rand(96, 8)
     data = [DataLoader(TensorDataset(x, x[:, :4].argmax(1)), 4)] * 2
     settings = {"strategy": plugin} if isinstance(plugin, Strategy) else {"callbacks": [plugin]}
