@@ -88,7 +88,7 @@ endif
 test-rest: test-devices test-standalone ## Run what test-all adds to test
 	$(PYTEST) -m "not core" --durations=30
 
-test-all: test-cpu test-devices test-standalone ## Run every test, with a covering subset of each matrix
+test-all: test-cpu test-devices test-standalone ## Run every test of the package, with a covering subset of each matrix
 
 test-cpu: $(VENV)/.dev
 	$(PYTEST) --durations=30
@@ -108,7 +108,7 @@ test-gpu: $(VENV)/.dev ## Run the device tests and benchmarks on real GPUs, over
 
 matrix: MATRIX = --full-matrix
 matrix: export NUM_FAULTS = 5
-matrix: test-all defaults ## Run every combination, sweep and measurement, the tests of the harness, and the example configs at full length
+matrix: test-all defaults ## Run every combination, sweep and measurement, the tests of the harness and the scripts, and the example configs at full length
 	$(BIN)/python examples/run_all.py
 
 fuzz: $(VENV)/.dev ## Judge per-sample scores on new generated programs; FUZZ="--first 0 --count 1000" passes options
@@ -240,7 +240,7 @@ SDIST   := dist/lightning_sgd-$(VERSION).tar.gz
 WHEEL   := dist/lightning_sgd-$(VERSION)-py3-none-any.whl
 TRY     := PYTHON=$(PYTHON) bash .ci/try_distributions
 
-$(WHEEL): pyproject.toml $(shell find lightning_sgd callbacks strategies -name '*.py')
+$(WHEEL): pyproject.toml $(shell find lightning_sgd callbacks strategies command -name '*.py')
 	$(MAKE) build
 
 try-wheel: $(WHEEL) ## Install the wheel into an empty environment with only torch pinned, and run what the README shows

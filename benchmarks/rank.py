@@ -30,7 +30,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from operator import truediv
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
 from rich.table import Table
@@ -38,7 +38,7 @@ from torch import nn
 
 from benchmarks._shared import argument_parser, machine, publish
 from lightning_sgd import RankMonitor
-from lightning_sgd.functional.spectra.spectral_stats import spectral_stats_of
+from lightning_sgd.functional.spectra.spectral_stats import SpectralMeasures
 from lightning_sgd.functional.spectra.weight_matrices import find_weight_matrices
 
 if TYPE_CHECKING:
@@ -76,8 +76,8 @@ def candidates(module: nn.Module) -> dict[str, Callable[[], object]]:
 
     by_default = RankMonitor().spectra, RankMonitor().norms
 
-    def ours(**settings: object) -> Callable[[], object]:
-        return lambda: spectral_stats_of((matrix.read() for matrix in matrices), **settings)
+    def ours(**settings: Any) -> Callable[[], object]:
+        return lambda: SpectralMeasures(**settings).of(matrix.read() for matrix in matrices)
 
     found: dict[str, Callable[[], object]] = {
         BASELINE: lambda: [torch.linalg.svdvals(matrix.read()) for matrix in matrices],

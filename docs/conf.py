@@ -7,8 +7,6 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, get_origin
 
-from lightning_sgd._compat.aliases import MEMBERS
-
 if TYPE_CHECKING:
     from sphinx.application import Sphinx
 
@@ -42,7 +40,7 @@ myst_heading_anchors = 3
 myst_links_external_new_tab = True
 
 # scikit-learn generates these methods, with references into its own manual.
-HIDDEN = ["set_fit_request", "set_score_request", *(old for row in MEMBERS.values() for old in row)]
+HIDDEN = ["set_fit_request", "set_score_request"]
 autodoc_default_options = {"exclude-members": ", ".join(HIDDEN)}
 autodoc_member_order = "bysource"
 autodoc_typehints = "description"

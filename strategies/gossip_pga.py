@@ -324,7 +324,6 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
                 self._layout.inside.mean_([tensor], Purpose.ROUND, replica.num_steps)
         measure = (
             self.adaptive  # the next period depends on the mean loss, which is not known yet
-            or type(self).average is not ParameterAveragingStrategy.average  # may use the distance
             or self._traffic_log.may_log_within(self.period or 0, replica)
         )
         self._moved[replica.index] = self.average(replica, measure=measure)

@@ -262,10 +262,9 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
             meter = self._rounds[replica.index].meter
             meter.start(replica.num_steps)
             with meter.mixing():
-                self.average(replica)  # which subclasses may override
+                self.average(replica)
             meter.end_round(replica.tensors if self._peers else [])
         else:
-            self._skip_average()
             self._rounds.synchronize(replica, fragment)
             if self.fragments == 1:
                 replica.share()

@@ -70,6 +70,7 @@ if "forkserver" in multiprocessing.get_all_start_methods():
 older_lightning.adapt_tests()
 
 ROOT = Path(__file__).resolve().parent.parent
+TESTS_OF_SCRIPTS = ROOT / "tests" / "benchmarks", ROOT / "tests" / "reproductions"
 
 collect_ignore = [] if devices.KIND else ["devices"]
 collect_ignore += [] if standalone.IS_ACTIVE else ["standalone"]
@@ -112,6 +113,14 @@ def pytest_configure(config):
     config.addinivalue_line("markers", "matrix(by_family=False): runs a covering subset")
     config.addinivalue_line("markers", "needs(*facts): 'cuda', 'simulated' or 'hardware'")
     config.addinivalue_line("markers", "full_matrix: runs only with --full-matrix")
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Leave the tests of scripts to ``make matrix``, unless the command names their method or their path."""
+    is_requested = config.getoption("--full-matrix") or config.getoption("--method")
+    if collection_path in TESTS_OF_SCRIPTS and not is_requested:
+        return True
+    return None
 
 
 @pytest.hookimpl(tryfirst=True)

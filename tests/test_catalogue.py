@@ -13,7 +13,7 @@ import pytest
 from support.settings import SETTINGS
 
 import lightning_sgd
-from lightning_sgd.catalogue import CATALOGUE, FOLDERS, GROUPS, TOPICS, find, plugins, search
+from lightning_sgd.catalogue import CATALOGUE, FOLDERS, GROUPS, find, plugins, search
 
 METHODS = pytest.mark.parametrize("method", CATALOGUE, ids=lambda method: method.key)
 PLUGINS = pytest.mark.parametrize("plugin", list(plugins()), ids=lambda plugin: plugin.name)
@@ -160,6 +160,16 @@ def test_every_class_of_a_method_shows_an_example(method):
 
 def test_the_suites_have_settings_for_every_plugin():
     assert set(SETTINGS) == {plugin.name for plugin in plugins()}
+
+
+TOPICS = {
+    "steps": "Training is unstable or plateaus",
+    "network": "The network is slow",
+    "workers": "Some workers are faulty",
+    "insight": "You need to diagnose a run",
+    "data": "The data is redundant, adversarial or tabular",
+}
+"""The heading of each topic on the page that leads from a symptom to a method."""
 
 
 def test_a_symptom_leads_to_every_method(root):

@@ -14,7 +14,6 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-import torch
 import yaml
 from support.frozen_checkpoints import as_earlier, assert_nearly_equal, content
 from support.older_lightning import IS_OLDER

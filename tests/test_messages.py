@@ -163,7 +163,6 @@ def test_the_warning_of_an_idle_monitor_is_not_repeated(tmp_path):
 @pytest.mark.parametrize(
     "name",
     [
-        "announce",
         "describe_start",
         "describe_sample",
         "describe_findings",

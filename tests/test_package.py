@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import doctest
-import gc
 import importlib
 import os
 import pkgutil
@@ -22,7 +21,6 @@ import pytest
 from support.once import once, shared_folder
 
 import lightning_sgd
-from lightning_sgd._system.commands import fast_imports
 from lightning_sgd.cli.methods import GUIDES
 
 MODULES = sorted(
@@ -60,17 +58,34 @@ def test_links_are_links(root, name):
     assert str(link.readlink()) == LINKS[name]
 
 
+SCRIPT = """
+import gc, pickle, sys
+import lightning.pytorch.cli
+
+before = set(sys.modules)
+# As in a stored pickle, the first import is that of a module whose parent no longer exists.
+moved = pickle.loads(b"clightning_sgd.strategies._base.rounds\\nRound\\n.")
+import lightning_sgd
+
+heavy = {"scipy", "sklearn", "matplotlib", "pandas", "networkx", "cvxpy", "rich", "pytorch_lightning"}
+print(sorted(heavy & {name.split(".")[0] for name in set(sys.modules) - before}))
+print(lightning_sgd.MaSS.__name__, "local_sgd" in lightning.pytorch.strategies.StrategyRegistry)
+print(gc.isenabled(), gc.get_freeze_count())
+print(moved.__module__)
+"""
+
+
 @pytest.mark.ranks
-def test_importing_brings_no_heavy_library():
-    # Optional and slow libraries are imported where they are used.
-    code = (
-        "import sys, lightning.pytorch, lightning.pytorch.cli; before = set(sys.modules); "
-        "import lightning_sgd; "
-        "heavy = {'scipy', 'sklearn', 'matplotlib', 'pandas', 'networkx', 'cvxpy', 'rich', 'pytorch_lightning'}; "
-        "print(sorted(heavy & {m.split('.')[0] for m in set(sys.modules) - before}))"
-    )
-    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
-    assert result.stdout.strip() == "[]", result.stderr
+def test_importing_is_complete_and_light_in_a_script_that_is_named_like_the_command(tmp_path):
+    script = tmp_path / "lightning-sgd.py"
+    script.write_text(SCRIPT)
+    result = subprocess.run([sys.executable, script, "list"], capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+    heavy, names, collector, moved = result.stdout.splitlines()
+    assert heavy == "[]", "optional and slow libraries are imported where they are used"
+    assert names == "MaSS True"
+    assert collector == "True 0", "only the command freezes objects"
+    assert moved == "lightning_sgd.strategies._averaging.rounds"
 
 
 def test_the_command_prints_its_version(monkeypatch, capsys):
@@ -85,7 +100,7 @@ def after_command(words, question, before="pass"):
     """Run the command in a new process, and print the value of an expression at its end."""
     code = (
         f"import gc, sys; sys.argv = ['bin/lightning-sgd', *{words}]\n{before}\n"
-        "from lightning_sgd.cli import main\n"
+        "from _lightning_sgd_command import main\n"
         "try: main()\n"
         f"finally: print({question})"
     )
@@ -123,11 +138,6 @@ def test_garbage_is_collected_after_the_imports_of_the_command_and_they_are_free
     assert after_command(["inspect", "--help"], state, before=cycle) == "True True freed"
 
 
-def test_the_collector_of_other_programs_is_left_alone():
-    with fast_imports(["train.py", "fit"]):
-        assert gc.isenabled()
-
-
 @pytest.fixture(scope="module")
 def distributions(tmp_path_factory, root):
     """An sdist built from the tracked files, and the wheel built from that sdist."""
@@ -142,7 +152,8 @@ def distributions(tmp_path_factory, root):
 def without_links(tmp_path, root):
     """The sources as git checks them out with ``core.symlinks=false``."""
     checkout, ignore = tmp_path / "checkout", shutil.ignore_patterns("__pycache__")
-    for name in ("lightning_sgd", *(target.removeprefix("../") for target in LINKS.values())):
+    linked = [target.removeprefix("../") for target in LINKS.values()]
+    for name in ("lightning_sgd", "command", *linked):
         shutil.copytree(root / name, checkout / name, symlinks=True, ignore=ignore)
     for name in ("pyproject.toml", "MANIFEST.in", "README.md", "LICENSE"):
         shutil.copy(root / name, checkout)
@@ -159,7 +170,8 @@ def without_links(tmp_path, root):
 def test_the_wheel_holds_real_files_and_nothing_generic(distributions):
     with zipfile.ZipFile(distributions[1]) as wheel:
         names = wheel.namelist()
-    assert {name.split("/")[0].split("-")[0] for name in names} == {"lightning_sgd"}
+    top_level = {name.split("/")[0].split("-")[0] for name in names}
+    assert top_level == {"lightning_sgd", "_lightning_sgd_command"}
     for expected in (
         "lightning_sgd/py.typed",
         "lightning_sgd/report/classes.json",
@@ -197,7 +209,8 @@ def test_a_checkout_without_links_builds_the_same_wheel(
     }
     code = (
         "import sys; sys.argv = ['lightning-sgd', 'explain', 'mass']; "
-        "from lightning_sgd import cli; cli.main(); cli.main(['explain', 'HardSampleMonitor']); print(cli.__file__)"
+        "import _lightning_sgd_command as command; command.main(); "
+        "from lightning_sgd import cli; cli.main(['explain', 'HardSampleMonitor']); print(cli.__file__)"
     )
     shown = subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path / "site", text=True)
     assert "MaSS" in shown
@@ -206,8 +219,9 @@ def test_a_checkout_without_links_builds_the_same_wheel(
 
 
 @pytest.mark.ranks
-def test_importing_a_checkout_without_links_names_the_remedy(without_links):
-    command = [sys.executable, "-c", "import lightning_sgd"]
+@pytest.mark.parametrize("code", ["import lightning_sgd", "import command; command.main()"])
+def test_importing_a_checkout_without_links_names_the_remedy(code, without_links):
+    command = [sys.executable, "-c", code]
     result = subprocess.run(command, cwd=without_links, capture_output=True, text=True)
     assert re.search(r"ImportError: .*`pip install \.`.*core\.symlinks=true", result.stderr)
 
@@ -218,3 +232,4 @@ def test_the_sdist_can_be_worked_with(distributions):
         names = {name.partition("/")[2] for name in sdist.getnames()}
     assert {"Makefile", "constraints.txt", "examples/mass.yaml", "docs/conf.py"} <= names
     assert {"tests/conftest.py", "lightning_sgd/callbacks/__init__.py", "LICENSE"} <= names
+    assert "command/__init__.py" in names

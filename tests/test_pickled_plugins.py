@@ -13,7 +13,7 @@ import torch
 from lightning.pytorch import Callback
 from support.pickled_plugins import MODULES, ONLY_IN_MAIN_PROCESS, build, cases, fit
 
-from lightning_sgd import RankMonitor
+from lightning_sgd import RankMonitor, TableDataModule
 
 ARCHIVES = sorted(Path(__file__).parent.glob("checkpoints/*/plugins.zip"))
 OLDER = "d914324b", "ed7cf797", "75334aee"
@@ -85,7 +85,9 @@ def test_a_plugin_that_a_release_has_pickled_works(case, tmp_path, is_full_matri
             for name in attributes[moment].get(type(part), ())
             if not hasattr(part, name)
         }
-        assert not missing, f"{release}, {moment}: add them to `DEFAULTS` in `_compat/pickles.py`"
+        assert not missing, (
+            f"{release}, {moment}: add them to `DEFAULTS` in `_migration/added_attributes.py`"
+        )
         if moment == "new":  # a default of the class may be wrong for these arguments
             filled = {k: getattr(old, k) for k in settings if k.encode() not in content}
             assert filled == {k: settings[k] for k in filled}, release
@@ -119,6 +121,28 @@ def test_the_pickles_of_0_7_0_keep_what_their_runs_have_found():
     assert norms["histories"][0]["recent"]
     assert norms["zeros"][0]["since"] == 6
     assert not torch.allclose(samples.ranking_scores, samples.scores)
+
+
+def test_a_monitor_that_0_7_0_has_migrated_and_pickled_again_works(tmp_path):
+    case = "CriticalBatchSizeMonitor.recorded"
+    content = (Path(__file__).parent / "checkpoints/efd5bfb9/migrated_monitor.pkl").read_bytes()
+    assert b"lightning_sgd._compat.pickles" in content
+    today = build(case)
+    outcome(case, today, tmp_path)
+    expected, _ = outcome(case, today, tmp_path)
+    values, said = outcome(case, pickle.loads(content), tmp_path)
+    assert not said
+    torch.testing.assert_close(values, expected, equal_nan=True)
+
+
+def test_a_table_that_0_5_0_has_pickled_gives_the_same_batches(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)  # it reads its file again
+    old = pickle.loads((Path(__file__).parent / "checkpoints/58f51b58/table_data.pkl").read_bytes())
+    rows = "".join(f"{i},{'uv'[i % 2]},{i % 3}\n" for i in range(90))
+    (tmp_path / "table.csv").write_text(f"a,b,y\n{rows}")
+    today = TableDataModule("table.csv", target="y")
+    today.setup("fit")
+    torch.testing.assert_close(list(old.val_dataloader()), list(today.val_dataloader()))
 
 
 class Reopening:

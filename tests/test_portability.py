@@ -13,7 +13,7 @@ import pytest
 from lightning_sgd._system.terminal import speak_to_any_terminal
 from lightning_sgd.cli import jobs
 
-FOLDERS = ("lightning_sgd", "callbacks", "strategies", "examples", "benchmarks", "docs")
+FOLDERS = ("lightning_sgd", "callbacks", "strategies", "command", "examples", "benchmarks", "docs")
 POSIX_MODULES = {"fcntl", "grp", "pty", "pwd", "resource", "termios", "tty"}
 OPEN_BINARY = {"os", "gzip", "Image", "self"}  # `self` is a ZipFile
 

@@ -1,14 +1,11 @@
-"""The public surface: ``surface.json`` is today's, for review, and ``released.txt`` is that of all releases."""
+"""The exported names, their arguments and defaults, and the metric keys, as ``surface.json`` has them for review."""
 
 from __future__ import annotations
 
 import inspect
 import json
-from types import ModuleType
 
-import pytest
 import torch
-from support import released
 from support.compatibility import COMPLETE, FILE, PAIRS
 
 import lightning_sgd
@@ -43,62 +40,6 @@ def test_the_public_surface_is_as_reviewed(root, request):
         file.write_text(json.dumps(surface(), indent=2, ensure_ascii=False) + "\n")
     reviewed = json.loads(file.read_text())
     assert surface() == reviewed, "run pytest --write-surface and review the difference"
-
-
-def test_everything_released_still_works():
-    entries = released.FILE.read_text().splitlines()
-    assert entries
-    broken = [f"{entry}: {problem}" for entry in entries if (problem := released.problem(entry))]
-    assert not broken, "\n".join(["restore these, see lightning_sgd/_compat/aliases.py:", *broken])
-
-
-@pytest.mark.parametrize(
-    "entry",
-    [
-        "functional.removed",
-        "functional.mass:removed",
-        ":MaSS.removed",
-        ":MaSS(lr, params)",
-        ":MaSS(params, lr, *, removed=_)",
-        ":MaSS(params=_, lr=_)",
-        ":RankMonitor logs rank/removed",
-    ],
-)
-def test_a_break_is_noticed(entry):
-    assert released.problem(entry)
-
-
-def test_a_new_name_is_public_only_if_it_is_declared():
-    module = ModuleType("lightning_sgd.functional.new")
-    source = '''
-def helper(x): ...
-class Exported:
-    """Call :meth:`run`.
-
-    Attributes:
-        size: In bytes,
-            hidden: is no entry.
-    """
-    size = hidden = 0
-    def run(self, steps=1): ...
-    def hook(self):
-        """Has a docstring, as all methods do."""
-'''
-    exec(source, vars(module))
-    assert not set(released.entries_of(module))
-    module.__all__ = ["Exported"]
-    assert set(released.entries_of(module)) == {
-        "functional.new",
-        "functional.new:Exported()",
-        "functional.new:Exported.size",
-        "functional.new:Exported.run(self, steps=_)",
-    }
-
-
-def test_a_recorded_name_stays_public_without_a_declaration():
-    found = set(released.entries())
-    assert ":LocalSGDStrategy.make_shared_stop(self, exchange)" in found
-    assert "functional.step_size.compression:keep_largest(values, fraction)" in found
 
 
 def class_facts():

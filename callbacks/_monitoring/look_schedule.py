@@ -127,13 +127,6 @@ class LookSchedule:
         slow = self.look_cost > QUICK and self.full_every > 1
         return self.has_cheap_look and self.max_overhead is not None and slow
 
-    @property
-    def enough_after(self) -> float:
-        """Training seconds after which the next measurement is affordable, in a run of unknown length."""
-        if self.max_overhead is None:
-            return 0.0
-        return self._budget_needed(self.spent, is_behind=False) / self._budget(1.0)
-
     def cost_of(self, size: int) -> float:
         """Return the expected seconds of a measurement of this size."""
         return self.look_cost * min(size / self.sizes.full, 1.0)

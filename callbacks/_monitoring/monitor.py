@@ -15,7 +15,6 @@ from lightning.pytorch.callbacks import Timer
 from lightning.pytorch.utilities import rank_zero_info
 from torch.nn.parameter import is_lazy
 
-from lightning_sgd._compat.aliases import without_duplicates
 from lightning_sgd._inputs._errors import is_deliberate
 from lightning_sgd._inputs.validation import expect, warn_no_effect
 from lightning_sgd._lightning.bases import expect_supported
@@ -33,6 +32,7 @@ from lightning_sgd._run.finding import (
 )
 from lightning_sgd._run.length import num_training_steps
 from lightning_sgd._run.log import keep_metrics, log_metrics, logger_names
+from lightning_sgd._run.metric_keys import without_duplicates
 from lightning_sgd._run.observer import observe
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._run.random_states import random_states_kept

@@ -13,13 +13,13 @@ from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.utilities import rank_zero_info
 from torch import Tensor
 
-from lightning_sgd._compat.aliases import under_old_keys
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
 from lightning_sgd._run._message import detail
 from lightning_sgd._run.finding import Finding, with_advice, with_details
 from lightning_sgd._run.folders import log_folder
 from lightning_sgd._run.log import publish_file, reporting
+from lightning_sgd._run.metric_keys import under_duplicate_keys
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._system.terminal import printable
 from lightning_sgd._tensors.distributed import gather_numbers, gather_texts
@@ -105,7 +105,7 @@ class CommunicationMonitor(Monitor):
     exchange was its last one, and which rank gives no answer. Training is not ended: that is left to the time limit of
     the process group.
 
-    The five keys that are not per rank are also logged under their earlier prefix, ``communication/``.
+    The five keys that are not per rank are also logged under the prefix ``communication/``.
 
     Cost: under a millisecond per step, a gather of four numbers per measurement. The distance takes an all-reduce and a
     temporary float64 copy of the trainable parameters, and is skipped when that would exceed
@@ -297,10 +297,10 @@ class CommunicationMonitor(Monitor):
         return self._to_log(trainer, values)
 
     def _to_log(self, trainer: Trainer, values: Mapping[str, float]) -> dict[str, float]:
-        aliases = under_old_keys({f"comm/{name}": x for name, x in values.items()})
+        duplicates = under_duplicate_keys({f"comm/{name}": x for name, x in values.items()})
         left_to_strategy = COUNTS if self._strategy_logs(trainer) else ()
         own = {f"comm/{name}": x for name, x in values.items() if name not in left_to_strategy}
-        return own | aliases
+        return own | duplicates
 
     def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return what is counted, and by whom."""

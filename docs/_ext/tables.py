@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache, partial
 from importlib import import_module
 from pathlib import Path
-from runpy import run_path
 from typing import Any
 
 from docutils import nodes
@@ -23,7 +22,7 @@ from docutils.core import publish_doctree
 import lightning_sgd
 from lightning_sgd._claims import CLAIMS, WITHOUT_CLAIM
 from lightning_sgd._claims.tables import claims_table
-from lightning_sgd._compat.aliases import METRIC_KEYS
+from lightning_sgd._run.metric_keys import DUPLICATE_KEYS
 from lightning_sgd.catalogue import CATALOGUE, GROUPS, Group, Method, find, plugins
 
 sys.path.insert(0, str(Path(__file__).parent))  # the tests load this file by its path
@@ -221,7 +220,7 @@ def metric_keys() -> str:
         rows = list(_explained_keys(getattr(lightning_sgd, plugin.name)))
         texts = [key for keys, _ in rows for key in keys]
         for declared in plugin.metric_keys:
-            if declared not in METRIC_KEYS and not _is_explained(declared, texts):
+            if declared not in DUPLICATE_KEYS and not _is_explained(declared, texts):
                 raise ValueError(f"the docstring of {plugin.name} has no row for {declared!r}")
         for keys, meaning in rows:
             row = ", ".join(f"`{key}`" for key in keys), meaning
@@ -321,8 +320,7 @@ def _autodoc(name: str) -> str:
     value, directive, options = getattr(lightning_sgd, name), "autofunction", ""
     if isinstance(value, type):
         directive, options = "autoclass", "   :members:\n"
-        module = "" if name in lightning_sgd.__all__ else "estimators"
-        public = _released()["public_members"](value, f"{module}:{name}")
+        public = _public_members(value)
         if hidden := sorted(x for x in vars(value) if x[0] != "_" and x not in public):
             options += f"   :exclude-members: +{', '.join(hidden)}\n"
         inherited = sorted(public - vars(value).keys())
@@ -332,9 +330,33 @@ def _autodoc(name: str) -> str:
     return f"```{{eval-rst}}\n.. {directive}:: lightning_sgd.{name}\n{options}```\n"
 
 
+def _public_members(cls: type) -> set[str]:
+    """Return the members to document. A plug-in mostly has hooks, so its docstring or a page must name them."""
+    ours = [base for base in cls.__mro__ if base.__module__.startswith("lightning_sgd")]
+    members = {name for base in ours for name in vars(base) if not name.startswith("_")}
+    methods = [x for x in CATALOGUE if cls.__name__ in {plugin.name for plugin in x.plugins}]
+    if not methods:
+        return members
+    docstring = inspect.cleandoc(cls.__doc__ or "")
+    named = set(re.findall(r":(?:meth|attr):`(\w+)`", docstring))
+    for section in re.findall(r"^Attributes:\n((?: .*\n?)+)", docstring, re.MULTILINE):
+        named |= set(re.findall(r"^    (\w+):", section, re.MULTILINE))
+    card = (DOCS.parent / methods[0].card).read_text(encoding="utf-8")
+    named |= set(re.findall(r"`(\w+)[`(]", card))
+    return members & (named | _attributes_in_manual())
+
+
 @cache
-def _released() -> dict[str, Any]:
-    return run_path(str(DOCS.parent / "tests" / "support" / "released.py"))
+def _attributes_in_manual() -> set[str]:
+    """Return every ``name`` that the manual writes as ``something.name``."""
+    texts = (page.read_text(encoding="utf-8") for page in manual())
+    return {name for text in texts for name in re.findall(r"[\w)]\.([a-z]\w*)", text)}
+
+
+def manual() -> list[Path]:
+    """Return the pages whose names are public: the README, the guides, the API reference and the cards."""
+    guides = [x for x in DOCS.glob("*.md") if x.name not in {"internals.md", "upgrading.md"}]
+    return [DOCS.parent / "README.md", *sorted(guides), *sorted(DOCS.glob("methods/*.md"))]
 
 
 def _tested() -> dict[str, dict[str, str]]:

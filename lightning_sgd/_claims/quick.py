@@ -27,14 +27,6 @@ def mean(
     return Expected(text.replace("_", " "), over(fmean, *path, of=of, **where), low, high)
 
 
-def ratio(
-    low: float, high: float, method: str, control: str, *path: str | int, **where: Any
-) -> Expected:
-    """Expect the mean of a field for one method over that for another."""
-    above, below = (over(fmean, *path, method=name, **where) for name in (method, control))
-    return Expected(f"{path[0]} ({method} / {control})", above / below, low, high)
-
-
 def deviation(suffix: str) -> Query:
     """Compute by how many standard errors a trained risk is above the exact one."""
     return (at(0, f"trained{suffix}") - at(0, f"exact{suffix}")) / at(0, f"error{suffix}")

@@ -1,11 +1,5 @@
 """The ``lightning-sgd`` subcommands, defined here so that some can run without importing torch."""
 
-import atexit
-import gc
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from pathlib import PurePath
-
 PROG = "lightning-sgd"
 FINDINGS = "findings.json"
 """File in which a run stores its plug-in messages for ``report``."""
@@ -36,38 +30,3 @@ OWN_COMMANDS = {
     "complete": "print a bash completion script",
 }
 COMMANDS = {**TRAINING_COMMANDS, **OWN_COMMANDS}
-
-
-def asks_for_text(argv: Sequence[str]) -> bool:
-    """Return whether this is a ``lightning-sgd`` call that needs no torch: catalogue, report, help or usage error.
-
-    Example:
-        >>> asks_for_text(["bin/lightning-sgd", "list"]), asks_for_text(["train.py", "list"])
-        (True, False)
-        >>> asks_for_text(["bin/lightning-sgd", "--config", "mass.yaml", "fit"])
-        False
-    """
-    return _is_ours(argv) and not (COMMANDS.keys() - TEXT_COMMANDS) & set(argv[1:])
-
-
-@contextmanager
-def fast_imports(argv: Sequence[str]) -> Iterator[None]:
-    """Pause garbage collection during imports if the running program is ``lightning-sgd``.
-
-    Modules live until exit, so scanning their objects for garbage only slows startup.
-    """
-    if not _is_ours(argv):
-        yield
-        return
-    gc.disable()
-    try:
-        yield
-    finally:
-        gc.freeze()
-        gc.enable()
-        # Python would never free frozen objects, which extensions such as Triton report as leaks.
-        atexit.register(gc.unfreeze)
-
-
-def _is_ours(argv: Sequence[str]) -> bool:
-    return bool(argv) and PurePath(argv[0]).stem == PROG

@@ -13,7 +13,6 @@ from collections.abc import Iterator
 from lightning_sgd.catalogue.methods import CATALOGUE, GROUPS
 from lightning_sgd.catalogue.records import (
     FOLDERS,
-    TOPICS,
     Group,
     Kind,
     Method,
@@ -26,7 +25,6 @@ __all__ = [
     "CATALOGUE",
     "FOLDERS",
     "GROUPS",
-    "TOPICS",
     "Group",
     "Kind",
     "Method",

@@ -24,17 +24,6 @@ FOLDERS: Mapping[Kind, str] = MappingProxyType(
 
 Topic: TypeAlias = Literal["steps", "network", "workers", "insight", "data"]
 
-TOPICS: Mapping[Topic, str] = MappingProxyType(
-    {
-        "steps": "Training is unstable or plateaus",
-        "network": "The network is slow",
-        "workers": "Some workers are faulty",
-        "insight": "You need to diagnose a run",
-        "data": "The data is redundant, adversarial or tabular",
-    }
-)
-"""The heading of each topic on the page that leads from a symptom to a method."""
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Paper:

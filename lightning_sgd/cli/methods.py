@@ -18,7 +18,6 @@ from rich.text import Text
 
 from lightning_sgd._system.terminal import console, spell
 from lightning_sgd.catalogue import CATALOGUE, GROUPS, Kind, Method, find, search
-from lightning_sgd.cli.cards import to_terminal_markdown
 from lightning_sgd.cli.errors import UsageError, did_you_mean
 
 UNLIMITED = 10_000
@@ -151,7 +150,7 @@ def print_card(name: str) -> None:
         text = read_card(matches[0] if matches else named_method(name))
     out = console()
     # Spelt before it is laid out: spelt afterwards, longer words would break the columns of tables.
-    out.print(Card(spell(to_terminal_markdown(text), out.encoding)))
+    out.print(Card(spell(text, out.encoding)))
 
 
 def read_card(method: Method) -> str:

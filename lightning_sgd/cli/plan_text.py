@@ -224,13 +224,6 @@ def to_record(plan: Plan, today: Plan, warnings: Sequence[str] = ()) -> dict[str
         "save_distributed_checkpoint": plan.save_distributed_checkpoint,
         "is_measured": plan.is_measured,
         "given": asdict(today.training),
-        "decisions": [
-            # Programs look this decision up by its released name.
-            {
-                **decision._asdict(),
-                "setting": decision.setting.replace("learning rate", "step size"),
-            }
-            for decision in explain(plan, today)
-        ],
+        "decisions": [decision._asdict() for decision in explain(plan, today)],
         "yaml": to_yaml(plan, today),
     }

@@ -11,7 +11,7 @@ from glob import escape
 from importlib.util import find_spec
 from pathlib import Path
 
-from lightning_sgd._compat.aliases import without_duplicates
+from lightning_sgd._run.metric_keys import without_duplicates
 from lightning_sgd._system.commands import FINDINGS
 from lightning_sgd._system.terminal import printable
 from lightning_sgd.report.config import CONFIG, MAX_BYTES, parse, read_config

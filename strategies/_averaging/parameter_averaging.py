@@ -92,7 +92,6 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     _compensates = False  # for the shortening that the rounds measure
     _has_changed = False  # whether this step has frozen or unfrozen a layer
     _clipping: UserClipping | None = None
-    _has_skipped_average = False
     warmup_steps = 0
     fragments = 1
     _takes_shards = True
@@ -176,17 +175,6 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         """Continue on all ranks from the mean of their weights."""
         assert self.common_model is not None
         return self.common_model.average(replica, measure=measure)
-
-    def _skip_average(self) -> None:
-        """Warn once of a round that does not call a subclass's :meth:`average`."""
-        is_overridden = type(self).average is not ParameterAveragingStrategy.average
-        if is_overridden and self.is_global_zero and not self._has_skipped_average:
-            self._has_skipped_average = True
-            warn_no_effect(
-                f"The rounds skip `{type(self).__name__}.average`: only a plain, blocking average of a whole optimizer "
-                "calls it. Override `after_step`, or use LocalSGDStrategy without `compression`, `lr_compensation`, "
-                "`fragments` and `outer_optimizer`."
-            )
 
     def describe_alone(self) -> str:
         """Say nothing: the mean of one model is that model."""

@@ -538,7 +538,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
         return self.audit_every > 0 and (replica.num_steps + 1) % self.audit_every == 0
 
     def _inspects_rows(self, replica: GradientReplica) -> bool:
-        return self._is_audited(replica) or type(self).inspect is not ByzantineStrategy.inspect
+        return self._is_audited(replica)
 
     def inspect(self, replica: GradientReplica, rows: Tensor, result: Tensor) -> Tensor:
         """Audit the result if a period has ended."""

@@ -380,7 +380,6 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
     def after_step(self, replica: OptimizerParameters) -> None:
         """Meet the other replicas after the first step, after each period, and after the last step."""
         if self._due_fragment(replica) is not None:
-            self._skip_average()
             self._meetings.meet("round")
         elif not self._running.has_joined:
             self._meetings.meet("join")

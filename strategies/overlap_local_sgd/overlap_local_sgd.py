@@ -291,7 +291,6 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         if replica.num_steps <= self.warmup_steps:
             replica.share()
         elif (fragment := self._due_fragment(replica)) is not None:
-            self._skip_average()
             self._rounds.synchronize(replica, fragment)
         self._peak_bytes.end_step(self.traffic)
 

@@ -463,4 +463,3 @@ def test_compilation_does_not_put_the_next_look_off(tmp_path, monkeypatch):
     trainer(tmp_path, callbacks=[monitor], max_epochs=1).fit(Compiled(torch.optim.SGD), batches())
     assert monitor.schedule.first_calls == pytest.approx(60.0 - 1e-3)
     assert monitor.schedule.look_cost == pytest.approx(4e-3)
-    assert monitor.schedule.enough_after == pytest.approx(3 * 4e-3 / (0.8 * 0.01))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import io
 import math
 from types import SimpleNamespace
 
@@ -13,6 +14,7 @@ import torch.distributed as dist
 from lightning.pytorch import Callback
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.strategies import DDPStrategy
+from rich.console import Console
 from support.rank_processes import run_as_torchrun
 from support.strategy_training import FORK, Run, ddp, loader, sgd
 from support.training import Regression, TwoOptimizers, trainer
@@ -24,6 +26,7 @@ from lightning_sgd.callbacks.communication_monitor.rank_table import rank_table
 from lightning_sgd.callbacks.communication_monitor.traffic_source import find_source
 from lightning_sgd.functional.distributed.flat_buffers import consensus_distance
 from lightning_sgd.functional.distributed.traffic import Traffic, blocked_share
+from lightning_sgd.report.run_report import report
 from lightning_sgd.study._power_sgd import _PowerSGD
 
 NUM_STEPS, NUM_PARAMS = 14, 4 * 8 + 8 + 8 + 1
@@ -94,6 +97,24 @@ def test_each_key_is_logged_once_per_step(tmp_path, every, writer):
     assert names == {*COUNTS, "blocked_share", "consensus_distance"}
     assert {f"communication/{name}" for name in names} <= set(last) & set(found)
     assert last["communication/bytes_per_step"] == 4 * (NUM_PARAMS + 2)
+
+
+def test_loggers_get_both_keys_and_reports_show_one(tmp_path):
+    watching = monitor(every_n_steps=2)
+    logger = CSVLogger(tmp_path, name="", version="")
+    fitting = trainer(tmp_path, callbacks=[watching], logger=logger, log_every_n_steps=1)
+    fitting.fit(Regression(sgd), loader(1))
+    log = tmp_path / "metrics.csv"
+    assert "communication/blocked_share" in log.read_text()
+    # As in logs of the first release, one value exists only under its second key.
+    log.write_text(log.read_text().replace("comm/consensus_distance", "other"))
+    summary = io.StringIO()
+    report(tmp_path, Console(file=summary, width=200))
+    for text in (summary.getvalue(), (tmp_path / "report.html").read_text()):
+        assert "comm/blocked_share" in text
+        assert "communication/blocked_share" not in text
+        assert "communication/consensus_distance" in text
+    assert {axes.get_title("left").split("/")[0] for axes in watching.plot().axes} == {"comm"}
 
 
 class TwoSteps(TwoOptimizers):

@@ -23,7 +23,11 @@ from lightning_sgd.callbacks._monitoring.extra_batches import gradient_of
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector
 from lightning_sgd.callbacks._monitoring.module_state import module_state_kept
 from lightning_sgd.callbacks._monitoring.step_gradients import gather_interleaved
-from lightning_sgd.functional.noise.gradient_sample import Coordinates, GradientSample
+from lightning_sgd.functional.noise.gradient_sample import (
+    Coordinates,
+    GradientSample,
+    pair_differences,
+)
 from lightning_sgd.functional.noise.gradient_tail_index import gradient_tail_index
 
 SGD = partial(torch.optim.SGD, lr=0.1)
@@ -107,8 +111,9 @@ def test_noise_and_differences_have_the_variance_of_the_gradients():
     rows = torch.randn(2000, 3, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     sample = GradientSample(2 * rows + 5, 1, {}, 0)
     np.testing.assert_allclose(sample.noise.var(dim=0, correction=0), sample.rows.var(dim=0))
-    assert sample.differences.shape == (1000, 3)
-    np.testing.assert_allclose(sample.differences.var(dim=0), [4, 4, 4], rtol=0.15)
+    differences = pair_differences(sample.rows)
+    assert differences.shape == (1000, 3)
+    np.testing.assert_allclose(differences.var(dim=0), [4, 4, 4], rtol=0.15)
     broken = GradientSample(torch.tensor([[1.0], [torch.inf], [2.0]]), 1, {}, 0).finite()
     assert broken.rows.tolist() == [[1.0], [2.0]]
     few = gradient_tail_index(GradientSample(torch.ones(1, 3), 1, {}, 0), torch.Generator())

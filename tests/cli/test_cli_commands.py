@@ -15,7 +15,6 @@ from rich.console import Console
 
 import lightning_sgd
 from lightning_sgd.catalogue import CATALOGUE
-from lightning_sgd.cli.cards import to_terminal_markdown
 from lightning_sgd.cli.entry import COMMANDS, OWN_COMMANDS
 from lightning_sgd.cli.methods import Card, read_card
 
@@ -133,7 +132,7 @@ def test_a_card_is_spelt_in_other_encodings(encoding):
 def test_nothing_of_a_card_is_cut(method, columns):
     def dots(width):
         console = Console(width=width, file=io.StringIO())
-        console.print(Card(to_terminal_markdown(read_card(method))))
+        console.print(Card(read_card(method)))
         return console.file.getvalue().count("…")
 
     assert dots(columns) == dots(400), "Rich marks with dots what it cuts"

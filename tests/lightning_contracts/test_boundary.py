@@ -30,7 +30,7 @@ HOMONYMS = {
 """Names that Lightning defines too, but that we use on objects of torch or as metric names."""
 
 NO_PATCHES = {
-    "lightning_sgd/_compat/restore.py": "adds old names to our own modules and classes",
+    "lightning_sgd/_migration/moved_classes.py": "adds the paths of stored pickles to our own modules",
     "lightning_sgd/_inputs/_errors.py": "marks exceptions with an attribute of our own",
     "callbacks/_monitoring/extra_batches.py:_replaced": "swaps parameters",
     "callbacks/_monitoring/guarded_callback.py:_guard_hooks": "decorates the hooks of our own monitors",

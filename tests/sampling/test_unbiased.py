@@ -6,10 +6,10 @@ import math
 
 import pytest
 import torch
+from support.paper_formulas import gradient_variance
 from torch.func import functional_call, grad, vmap
 from torch.nn.functional import cross_entropy
 
-from lightning_sgd.functional.sampling import priority_sampling as ps
 from lightning_sgd.functional.sampling.sample_scores import cross_entropy_score
 from lightning_sgd.sampling import PrioritySampler
 
@@ -94,7 +94,7 @@ def test_the_variance_is_that_of_the_formula_and_less_than_uniform(gradients):
     ):
         rows, p = estimates(gradients, scores, 1.0, stratified=False, mix=mix)
         measured = (rows - gradients.mean(0)).square().sum(1)
-        expected = ps.gradient_variance(norms, p, mean_norm) / B
+        expected = gradient_variance(norms, p, mean_norm) / B
         error = measured.std().item() / math.sqrt(NUM_BATCHES)
         assert measured.mean().item() == pytest.approx(expected, abs=4 * error), name
         found[name] = expected

@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 import torch
-from support.strategy_training import FORK, Run, average_nets, ddp, samples, sgd, simulate
+from support.strategy_training import FORK, Run, ddp, samples, sgd
 from support.training import Regression, loss_of
 from torch.utils.data import DataLoader
 
@@ -79,46 +79,14 @@ def test_the_sharded_step_follows_parameters_to_other_memory(tmp_path):
     torch.testing.assert_close(ours.trace, peer.trace)
 
 
-class Inspecting(ByzantineStrategy):
-    def inspect(self, replica, rows, result):
-        own = torch.cat([x.grad.flatten() for x in replica.tensors])
-        assert rows[0, : len(own)].equal(own)
-        return super().inspect(replica, rows, result)
-
-
 class Derived(StoSign):
     """Takes the general path, which calls ``draw``."""
 
 
-@pytest.mark.parametrize(
-    "makers",
-    [
-        (ByzantineStrategy, Inspecting),
-        (StochasticSignStrategy, partial(StochasticSignStrategy, Derived())),
-    ],
-)
-def test_subclasses_get_their_arguments_and_the_same_steps(makers, tmp_path):
+def test_a_subclass_of_a_compressor_takes_the_same_steps(tmp_path):
+    makers = StochasticSignStrategy, partial(StochasticSignStrategy, Derived())
     plain, derived = (Run(tmp_path / str(i), make(**FORK)) for i, make in enumerate(makers))
     torch.testing.assert_close(derived.trace, plain.trace, rtol=0, atol=0)
-
-
-class Halving(GossipPGAStrategy):
-    def average(self, replica, *, measure=False):
-        distance = super().average(replica, measure=measure)
-        assert distance > 0  # although no step logs it
-        for x in replica.tensors:
-            x.data /= 2
-        return distance
-
-
-def test_gossip_calls_the_average_of_a_subclass(tmp_path):
-    def average(nets):
-        average_nets(nets)
-        for x in torch.nn.ModuleList(nets).parameters():
-            x.data /= 2
-
-    run = Run(tmp_path, Halving(period=1, **FORK), precision="64-true", log_every_n_steps=0)
-    torch.testing.assert_close(run.trace, simulate(sgd, 2, lambda _: True, average=average))
 
 
 class SpoilsAudits(ByzantineStrategy):

@@ -379,14 +379,6 @@ class Eager(LocalSGDStrategy):
         super().after_step(replica)
 
 
-def overriding(make):
-    class Subclass(make.func):
-        def average(self, replica, *, measure=False):
-            return super().average(replica, measure=measure)
-
-    return partial(Subclass, **make.keywords)
-
-
 def everything(folder, rank):
     def run(module, make=local, ckpt_path=None, **settings):
         running, said = trainer(folder, devices=2, strategy=make(), **settings), []
@@ -420,10 +412,8 @@ def everything(folder, rank):
         for name, make in AVERAGING.items():
             for module in Wrapped, Direct, Two, TwoDirect:
                 found[name, module.__name__] = run(module(), make)
-            found[name, "subclass"] = run(Wrapped(), overriding(make))
         found["compiled"] = run(torch.compile(Wrapped(), backend="eager"), partial(Eager, period=3))
         found["pickled"] = run(Wrapped(), lambda: pickle.loads(PICKLED.read_bytes()))
-        found["plain", "subclass"] = run(Wrapped(), overriding(local))
         found["resumed"] = resumed(Direct, AVERAGING["int2"])
         found["example"] = resumed(Wrapped, example["GrowingPeriodStrategy"])
         found["late"] = run(Foreign(), partial(local, lr_compensation=True))
@@ -528,7 +518,6 @@ class TestOnTwoRanks:
             ("long inner loop", "begin the first batch with `self.optimizers().step()`"),
             ("Switching", "steps of Adam, which it takes for an inner loop"),
             ("ByHand", "saw no step of optimizer 0"),
-            *(((x, "subclass"), "skip `Subclass.average`") for x in ("int2", "outer", "overlap")),
         ],
     )
     def test_what_has_no_effect_warns_once(self, ranks, key, text):
@@ -537,9 +526,6 @@ class TestOnTwoRanks:
 
     def test_a_step_that_is_seen_late_is_averaged_without_compensation(self, ranks):
         torch.testing.assert_close(ranks[0]["late"]["weights"], by_hand())
-
-    def test_an_average_that_is_called_does_not_warn(self, ranks):
-        assert ranks[0]["plain", "subclass"]["said"] == ranks[0]["gossip", "subclass"]["said"] == []
 
     def test_finished_checks_leave_the_step_and_no_hook_outlives_a_run(self, ranks):
         first, *_, last = ranks[0]["joined"]

@@ -1,6 +1,8 @@
-"""int2 and int1 in NumPy."""
+"""int2 and int1 in NumPy, and the package's own packing of blocks to compare with."""
 
 import numpy as np
+
+from lightning_sgd.functional.distributed.quantization import FORMATS
 
 _DIGITS = np.arange(64)[:, None] // [1, 4, 16] % 4
 HADAMARD = (-1.0) ** (_DIGITS[:, None] == _DIGITS).sum(axis=2) / 8
@@ -55,3 +57,12 @@ class Exchange:
             sent = [self.send((index, rank), rotated(each)) for rank, each in enumerate(rows)]
             means.append(rotated(self.send(index, np.mean(sent, axis=0)))[: rows.shape[1]])
         return np.concatenate(means)
+
+
+def pack_blocks(blocks, compression):
+    """Quantize a tensor of shape (m, 256) into bytes, and leave it as it is."""
+    return FORMATS[compression].pack_(blocks.clone())
+
+
+def unpack_blocks(packed, compression):
+    return FORMATS[compression].decode(packed).float()

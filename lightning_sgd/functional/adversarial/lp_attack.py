@@ -317,21 +317,6 @@ def expect_adversary(attack: object, argument: str) -> None:
             )
 
 
-def losses_of_outputs(outputs: Tensor, targets: Tensor, loss_fn: LossFunction) -> Tensor:
-    """Compute one loss for each sample, the mean over its positions.
-
-    Args:
-        outputs: Of a model, one row for each sample.
-        targets: Of the samples.
-        loss_fn: Is called with ``reduction="none"`` if it has such an argument.
-
-    Raises:
-        ValueError: If there is not one loss for each sample.
-    """
-    outputs = model_outputs(outputs)
-    return Criterion.of(outputs, targets, loss_fn).losses(outputs)
-
-
 @contextmanager
 def _full_gradients(device_type: str) -> Iterator[None]:
     """Compute gradients, in float32: in float16 small ones vanish, and a sign of zero is no step."""

@@ -37,7 +37,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._tensors.devices import chunks
-from lightning_sgd.functional.distributed.flat_buffers import difference, elements, runs, subtract
+from lightning_sgd.functional.distributed.flat_buffers import elements, runs, subtract
 
 
 @torch.no_grad()
@@ -94,34 +94,17 @@ def move_anchor_(
 
 
 @torch.no_grad()
-def continue_from_(model: Tensor, begun: Tensor, weights: Tensor) -> None:
-    """Move a model to new shared weights, and keep the steps that it has made meanwhile, in place.
-
-    Args:
-        model: Model now [x'].
-        begun: The model as it began to travel [x], in float32 or better.
-        weights: New shared weights [z], of the same type.
-
-    Example:
-        >>> model = torch.tensor([1.5])
-        >>> continue_from_(model, begun=torch.tensor([1.0]), weights=torch.tensor([4.0]))
-        >>> model
-        tensor([4.5000])
-    """
-    # The difference first: without steps meanwhile, the model is bitwise identical to the shared weights.
-    model.copy_(difference(model.to(begun.dtype), begun).add_(weights))
-
-
-@torch.no_grad()
 def shift_(
     models: Sequence[Tensor], begun: Sequence[Tensor], weights: Sequence[Tensor], *, is_finite: bool
 ) -> None:
-    """Apply :func:`continue_from_` to many tensors, in two passes. It overwrites ``begun`` with z − x.
+    """Move models to new shared weights and keep the steps that they have made meanwhile: x' ← z + (x' − x).
+
+    It takes two passes, and overwrites ``begun`` with z − x.
 
     Args:
         models: Parameters, or parts of them [x'].
-        begun: Views of flat buffers [x].
-        weights: Likewise [z].
+        begun: The models when their exchange began, as views of flat buffers [x].
+        weights: The new shared weights, likewise [z].
         is_finite: Whether the weights are known to have no infinite entry.
     """
     for _, run in runs(models, begun, weights):

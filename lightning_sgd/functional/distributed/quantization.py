@@ -312,9 +312,6 @@ FORMATS: Mapping[str, WireFormat] = {
 }
 """By value of ``compression``, most exact first."""
 
-BLOCK_BYTES = {name: wire.block_bytes for name, wire in FORMATS.items()}
-"""Size of a packed block."""
-
 
 def is_far(now: Tensor, origin: Tensor, *, is_finite: bool) -> Tensor:
     """Tell whether the origin has four times the norm of the weights, which a rounded displacement would then drown.
@@ -392,39 +389,3 @@ class ErrorFeedback:
             residual = like.new_zeros(num_blocks, BLOCK, dtype=dtype)
         self.residuals[key] = residual.to(like.device, dtype)  # checkpoints are loaded onto the CPU
         return self.residuals[key]
-
-
-def pack_blocks(blocks: Tensor, compression: Compression) -> Tensor:
-    """Quantize a tensor of shape (m, 256) into bytes of shape (m, ``BLOCK_BYTES[compression]``).
-
-    Example:
-        >>> blocks = torch.tensor([7.0, -2.2, 0.4, 3.6]).repeat(1, 64)
-        >>> unpack_blocks(pack_blocks(blocks, "int4"), "int4")[0, :4]
-        tensor([ 7., -2.,  0.,  4.])
-    """
-    return FORMATS[compression].pack_(blocks.detach().clone())
-
-
-def unpack_blocks(packed: Tensor, compression: Compression) -> Tensor:
-    """Return the float32 numbers, of shape (…, 256), that :func:`pack_blocks` has stored."""
-    return FORMATS[compression].decode(packed).float()
-
-
-def pack_with_feedback_(residual: Tensor, compression: Compression) -> Tensor:
-    """Pack a tensor of shape (m, 256), and leave the rounding error in it.
-
-    Example:
-        >>> residual = torch.tensor([7.0, -2.25]).repeat(1, 128)
-        >>> _ = pack_with_feedback_(residual, "int4")
-        >>> residual[0, :2]
-        tensor([ 0.0000, -0.2500])
-    """
-    return FORMATS[compression].pack_(residual)
-
-
-def add_unpacked_(
-    total: Tensor, packed: Tensor, compression: Compression, factor: float = 1.0
-) -> None:
-    """Add a multiple of packed blocks to a tensor of shape (m, 256)."""
-    for blocks, part in chunks(total, packed):
-        FORMATS[compression].accumulate_(blocks, part, factor)

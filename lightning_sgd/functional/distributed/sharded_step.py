@@ -25,8 +25,6 @@ from torch import Tensor
 
 from lightning_sgd._tensors.devices import foreach_copy_
 
-Pair = tuple[Tensor, Tensor]  # unused, but a released name
-
 
 def slice_bounds(size: int, rank: int, num_ranks: int) -> tuple[int, int]:
     """Return where the slice of a rank begins and ends.

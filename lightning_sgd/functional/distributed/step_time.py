@@ -11,15 +11,13 @@ Gossip-PGA, one peer   :math:`S + (R - S)/H`
 Overlap-Local-SGD      :math:`\max(0,\ R/H - c)`
 =====================  ============================================================================
 
-All four are :math:`e + \max(0,\ p/H - h)`, so that the shortest period for which ranks wait for at most w seconds is
-:math:`H = \lceil p / (w - e + h) \rceil`.
+All four are :math:`e + \max(0,\ p/H - h)`.
 
 Ranks are taken to be equally quick, each on a link of its own. :class:`Replicas` describes nodes whose ranks share one.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal, TypeAlias
@@ -39,10 +37,6 @@ MOST_WAITING = 1 / 9
 """Seconds that ranks may wait for each second of computation: a tenth of a step."""
 WORTH_IT = 0.1
 """Fraction of the training time that another strategy must save to be preferred to a plainer one."""
-FEWEST_FOR_GOSSIP = 4
-"""Of fewer ranks every graph is as good as complete, and an all-reduce sends as little."""
-ROUNDING = 1e-9
-"""Relative error of a quotient that must not lengthen a period by one."""
 BYTES_PER_ELEMENT: Mapping[str | None, float] = {
     None: 4.0,
     **{name: wire.block_bytes / BLOCK for name, wire in FORMATS.items()},
@@ -226,24 +220,6 @@ class Waiting:
         """
         return self.always + max(0.0, self.per_round / period - self.hidden)
 
-    def shortest_period(self, allowed: float) -> int | None:
-        """Return the shortest period for which a rank waits no longer than allowed; ``None`` if there is none.
-
-        **This advice is withdrawn**, because it ignores the loss. Use ``lightning-sgd plan``.
-
-        Args:
-            allowed: Seconds per step [w].
-
-        Example:
-            >>> waiting = Waiting(always=1.0, per_round=6.0)
-            >>> waiting.shortest_period(allowed=2.5), waiting.shortest_period(allowed=1.0)
-            (4, None)
-        """
-        room = allowed - self.always + self.hidden
-        if allowed < self.always or room <= 0:
-            return None
-        return max(1, math.ceil(self.per_round / room * (1 - ROUNDING)))
-
 
 @dataclass(frozen=True, slots=True)
 class Choice:
@@ -290,66 +266,11 @@ def waiting_times(
     }
 
 
-def longest_period(num_steps: float, num_ranks: int) -> int:
-    """Return the longest period for which Local SGD is proven to gain as much from every rank as parallel SGD, √(T/n).
-
-    That is an order of magnitude: constants of the objective are left out. **This advice is withdrawn**, because such
-    periods raised the loss in our runs. Use ``lightning-sgd plan``.
-
-    Args:
-        num_steps: Steps of the training [T].
-        num_ranks: Number of ranks [n].
-
-    Example:
-        >>> longest_period(num_steps=10_000, num_ranks=4), longest_period(10, 16)
-        (50, 1)
-    """
-    return max(1, math.isqrt(int(num_steps / num_ranks)))
-
-
-def list_choices(
-    times: Mapping[StrategyName, Waiting], compute: float, num_ranks: int, longest: int
-) -> list[Choice]:
-    """List the strategies that suit a run, least invasive first, each with its shortest sensible period.
-
-    That is DDP, whose gradients are exact; then Local SGD; then gossip, which holds ranks together where Local SGD
-    would need too long a period; then averages that arrive a round late. In all but DDP, ranks wait for a tenth of a
-    step at most. **This advice is withdrawn**, because it ignores the loss. Use ``lightning-sgd plan``.
-
-    Args:
-        times: By strategy, from :func:`waiting_times`.
-        compute: Seconds of computation in a step [c].
-        num_ranks: Number of ranks [n].
-        longest: Longest period of Local SGD, from :func:`longest_period`.
-
-    Example:
-        >>> times = waiting_times(Costs(all_reduce=3.0, swap=2.0), compute=9.0, num_bytes=BUCKET)
-        >>> for choice in list_choices(times, compute=9.0, num_ranks=4, longest=10):
-        ...     print(choice)
-        Choice(strategy='ddp', period=1, waiting=3.0)
-        Choice(strategy='local_sgd', period=3, waiting=1.0)
-        Choice(strategy='overlap_local_sgd', period=1, waiting=0.0)
-    """
-    periods: dict[StrategyName, int | None] = {
-        name: waiting.shortest_period(MOST_WAITING * compute) for name, waiting in times.items()
-    }
-    periods["ddp"] = 1
-    if (periods["local_sgd"] or math.inf) > longest:
-        periods["local_sgd"] = None
-    if num_ranks < FEWEST_FOR_GOSSIP:
-        periods["gossip_pga"] = None
-    return [
-        Choice(name, period, times[name].seconds(period))
-        for name, period in periods.items()
-        if period is not None
-    ]
-
-
 def choose_strategy(seconds: Mapping[StrategyName, float]) -> StrategyName:
     """Choose DDP, unless another strategy saves a tenth of its time; of the others the first that is near the quickest.
 
     Args:
-        seconds: Duration of the training, by strategy in the order of :func:`list_choices`.
+        seconds: Duration of the training, by strategy, the least invasive first.
 
     Example:
         >>> choose_strategy({"ddp": 115.0, "local_sgd": 110.0, "overlap_local_sgd": 100.0})

@@ -214,33 +214,6 @@ def scaled_sign(values: Tensor) -> tuple[Tensor, Tensor]:
     return values >= 0, values.abs().sum() / max(1, values.numel())
 
 
-def error_feedback(
-    residual: Tensor, mean: Tensor, used: Tensor | None = None
-) -> tuple[Tensor, Tensor]:
-    r"""Compress a vote with what earlier ones have left out, and keep what this one leaves out.
-
-    .. math:: u = e + v, \qquad s = \tfrac{\|u\|_1}{d}\,\mathrm{sgn}\,u, \qquad e \leftarrow u - s
-
-    Args:
-        residual: What earlier steps have left out, of shape (d,) [e]; changed in place.
-        mean: The mean of the signs of all workers, of shape (d,) [v].
-        used: Where a step is taken, of shape (d,), if not everywhere: elsewhere nothing is left out, and the residual
-            stays.
-
-    Returns:
-        Boolean tensor of shape (d,), and the length of the step [‖u‖₁/d], as a tensor without dimensions.
-
-    Example:
-        >>> residual = torch.tensor([0.5, 0.0])
-        >>> signs, scale = error_feedback(residual, torch.tensor([0.5, -0.5]))
-        >>> signs.tolist(), scale.item(), residual.tolist()
-        ([True, False], 0.75, [0.25, 0.25])
-    """
-    residual.add_(mean if used is None else mean.where(used, 0.0))
-    scale = mean_magnitude(residual, used)
-    return subtract_signs_(residual, scale, used), scale
-
-
 def mean_magnitude(values: Tensor, used: Tensor | None = None) -> Tensor:
     """Return the number of :func:`scaled_sign` for the used elements, without waiting for a device.
 

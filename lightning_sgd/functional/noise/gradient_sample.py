@@ -36,11 +36,6 @@ class GradientSample:
         return (self.rows - self.rows.mean(dim=0)) * math.sqrt(num / max(num - 1, 1))
 
     @property
-    def differences(self) -> Tensor:
-        """The differences of disjoint pairs of rows over √2: independent, symmetric, with the variance of a row."""
-        return pair_differences(self.rows)
-
-    @property
     def sparse_fraction(self) -> float:
         """The fraction of columns that are zero in most rows, among those that are not always zero."""
         counts = self.rows.count_nonzero(dim=0)

@@ -184,16 +184,6 @@ def with_replacement(noise: GradientNoise, num_samples: float) -> GradientNoise:
     )
 
 
-def power_of_two(samples: float) -> int:
-    """Round to the nearest power of two, in logarithms, at least 1.
-
-    Example:
-        >>> power_of_two(100.0), power_of_two(0.3)
-        (128, 1)
-    """
-    return int(2 ** round(math.log2(max(samples, 1.0))))
-
-
 def factors_towards(scale: float, batch_size: float) -> list[float]:
     """List the powers of two by which a batch comes nearer to the noise scale, beginning with 1.
 

@@ -63,29 +63,16 @@ def weiszfeld(
     return a
 
 
-def median_among_rows(gram: Tensor, masses: Tensor) -> int | None:
-    r"""Find the row that is the geometric median, at which Weiszfeld's algorithm would divide by zero.
+def median_rows(gram: Tensor, masses: Tensor) -> list[int]:
+    """Find the rows that are geometric medians, one per position. Weiszfeld's algorithm would divide by zero there.
 
-    Row k is the median if the sum of the unit vectors from it to all other rows, times their masses, is no longer than
-    the mass at its own position. Of two rows that are both medians, this is the first.
+    Row k is a median if the sum of the unit vectors from it to all other rows, times their masses, is no longer than
+    the mass at its own position. There are two if all rows lie on a line, with half of the mass on each side of a gap.
+    Every point between those two is a median too.
 
     Args:
         gram: Inner products of the rows, of shape (n, n).
         masses: Weight of each row's distance in the sum, of shape (n,).
-
-    Example:
-        >>> points = torch.tensor([[0.0], [1.0], [9.0]])
-        >>> median_among_rows(points @ points.T, torch.ones(3))
-        1
-    """
-    return min(median_rows(gram, masses), default=None)
-
-
-def median_rows(gram: Tensor, masses: Tensor) -> list[int]:
-    """Find the rows that are geometric medians, one per position, by the test of :func:`median_among_rows`.
-
-    There are two if all rows lie on a line, with half of the mass on each side of a gap. Every point between those two
-    is a median too.
 
     Example:
         >>> points = torch.tensor([[0.0], [1.0], [3.0], [9.0]], dtype=torch.float64)

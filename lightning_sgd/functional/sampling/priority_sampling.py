@@ -23,23 +23,6 @@ from lightning_sgd.functional.precision import to_float64
 WeightNorm: TypeAlias = Literal["none", "mean", "max"]
 
 
-def mixed_probabilities(values: Tensor, uniform_mix: float) -> Tensor:
-    """Compute probabilities in proportion to values, mixed with the uniform ones; uniform where all values are 0.
-
-    Args:
-        values: One for each sample [v], ≥ 0.
-        uniform_mix: Fraction of the uniform ones [λ].
-
-    Example:
-        >>> mixed_probabilities(torch.tensor([1.0, 3.0]), 0.5)
-        tensor([0.3750, 0.6250])
-    """
-    total, uniform = values.sum(), 1 / len(values)
-    if total <= 0:
-        return torch.full_like(values, uniform)
-    return (1 - uniform_mix) / total * values + uniform_mix * uniform
-
-
 def importance_weights(probabilities: Tensor, num_samples: int, beta: float) -> Tensor:
     """Compute the weights of the losses of drawn samples.
 
@@ -119,18 +102,6 @@ def presample_threshold(num_candidates: int, batch_size: int) -> float:
     return (num_candidates + 3 * batch_size) / (3 * batch_size)
 
 
-def gradient_variance(norms: Tensor, probabilities: Tensor, mean_norm: float) -> float:
-    r"""Variance of one weighted draw, :math:`\frac{1}{N^2}\sum_i \|g_i\|^2/p_i - \|\bar g\|^2`, at β = 1.
-
-    Example:
-        >>> norms = torch.tensor([1.0, 2.0, 3.0, 4.0])
-        >>> gradient_variance(norms, torch.full((4,), 0.25), 2.5)
-        1.25
-    """
-    second_moment = (to_float64(norms) ** 2 / to_float64(probabilities)).sum() / len(norms) ** 2
-    return float(second_moment) - mean_norm**2
-
-
 def decayed_scores(scores: Tensor, ages: Tensor, half_life: float) -> Tensor:
     """Move scores towards their mean as they get older.
 
@@ -159,21 +130,6 @@ def rank_values(scores: Tensor, pressure: float) -> Tensor:
         len(scores), dtype=torch.float64
     )
     return torch.exp(ranks * (-math.log(pressure) / len(scores)))
-
-
-def geometric_ranks(numbers: Tensor, num_samples: int, pressure: float) -> Tensor:
-    """Draw ranks from the distribution of :func:`rank_values` in closed form, without a table.
-
-    Args:
-        numbers: Uniform in [0, 1).
-        num_samples: Size of the data set [N].
-        pressure: How many times likelier the first is than the last [s_e].
-    """
-    if pressure == 1.0:
-        return (numbers * num_samples).long()
-    log_q = -math.log(pressure) / num_samples
-    ranks = torch.log1p(numbers * math.expm1(num_samples * log_q)) / log_q
-    return ranks.long().clamp(max=num_samples - 1)
 
 
 def annealed(start: float, end: float, progress: float, geometric: bool = False) -> float:

@@ -43,11 +43,6 @@ class SampleLosses:
     losses: Tensor
     masses: Tensor | None = None
 
-    def per_position(self) -> Tensor:
-        """Return each sample's mean loss over the positions that count, detached; 0 where there are none."""
-        losses = self.losses.detach().float()
-        return losses if self.masses is None else losses / self.masses.where(self.masses > 0, 1.0)
-
     def reduced(self, weights: Tensor, reduction: str) -> Tensor:
         """Compute the weighted sum or mean.
 
@@ -74,32 +69,6 @@ class SampleLosses:
 def bound(rule: LossRule, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
     """Return the arguments by name."""
     return {**dict(zip(rule.arguments, args, strict=False)), **kwargs}
-
-
-def fold_positions(rule: LossRule, arguments: Arguments, num_samples: int) -> Arguments:
-    """Return the arguments with a row for each sample, where each has several rows in succession, as flattened tokens.
-
-    Args:
-        rule: What is known about the loss.
-        arguments: Of the call, by name; ``input`` has a multiple of ``num_samples`` rows.
-        num_samples: Samples of the batch [b].
-
-    Example:
-        >>> rule = RULES[functional.cross_entropy]
-        >>> tokens = {"input": torch.zeros(6, 9), "target": torch.zeros(6, dtype=torch.long)}
-        >>> {name: tuple(x.shape) for name, x in fold_positions(rule, tokens, 2).items()}
-        {'input': (2, 9, 3), 'target': (2, 3)}
-    """
-    num_rows = len(arguments["input"])
-    has_classes = rule.mass is _cross_entropy_mass  # their dimension is the second one
-    folded = dict(arguments)
-    for name, value in arguments.items():
-        # The weights of a cross-entropy are those of classes.
-        is_by_row = isinstance(value, Tensor) and value.ndim > 0 and len(value) == num_rows
-        if is_by_row and not (has_classes and name == "weight"):
-            rows = value.unflatten(0, (num_samples, -1))
-            folded[name] = rows.movedim(1, -1) if has_classes else rows
-    return folded
 
 
 def sample_losses(function: LossFunction, rule: LossRule, arguments: Arguments) -> SampleLosses:

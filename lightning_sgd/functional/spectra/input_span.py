@@ -65,26 +65,6 @@ def input_span_projector(gram: Tensor, tol: float | None = None) -> Tensor:
     return torch.where(is_finite, basis @ basis.mT, torch.nan)
 
 
-def conv_patch_gram(x: Tensor, conv: nn.Module) -> Tensor:
-    """Compute the Gram matrix of the patches that a convolution sees, one for each group.
-
-    Args:
-        x: Input of the convolution, with or without a batch dimension.
-        conv: A ``Conv1d``, ``Conv2d`` or ``Conv3d``; of any stride, padding, dilation and number of groups.
-
-    Returns:
-        Tensor of shape (groups, d, d), float64, where d is the number of weights of one filter.
-
-    Example:
-        >>> conv_patch_gram(torch.tensor([[1.0, 2.0, 3.0]]), nn.Conv1d(1, 4, kernel_size=2))
-        tensor([[[ 5.,  8.],
-                 [ 8., 13.]]], dtype=torch.float64)
-    """
-    total = InputGram(conv, x.device)
-    total.add(x)
-    return total.gram
-
-
 def decompose_weight(weight: Tensor, projector: Tensor) -> tuple[Tensor, Tensor]:
     """Split a weight into the part inside the span of the inputs and the part orthogonal to it.
 

@@ -17,72 +17,9 @@ matrix.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Literal, NamedTuple
-
-import torch
-from torch import Tensor
-
-from lightning_sgd._inputs.validation import expect
-
-
-def gradient_rank_bound(
-    shape: tuple[int, int], batch_size: int, num_uses: int = 1, batch_norm_follows: bool = False
-) -> int:
-    """Compute the largest rank that the gradient of one step can have.
-
-    Args:
-        shape: Rows and columns of the weight matrix.
-        batch_size: Samples behind one step, over all ranks and accumulated batches [B].
-        num_uses: How often one sample uses the matrix [P].
-        batch_norm_follows: Whether batch normalisation in training mode follows at once. It makes the gradients at its
-            input sum to zero, which costs one more.
-
-    Example:
-        >>> gradient_rank_bound((64, 27), batch_size=2, num_uses=4)
-        8
-    """
-    return min(*shape, batch_size * num_uses - batch_norm_follows)
-
-
-def stationarity_gap(
-    weight: Tensor, grad: Tensor, weight_decay: float, kind: Literal["fro", "spectral"] = "spectral"
-) -> Tensor:
-    r"""Bound the distance of the normalised weights from a matrix of the rank of one batch's gradient.
-
-    With G the batch's gradient of the loss without decay, whatever the batch,
-
-    .. math:: \min_{\operatorname{rank} R \le BP} \Big\| \frac{W}{\|W\|_F} - R \Big\|
-        \le \frac{\|G + \lambda W\|}{\lambda\, \|W\|_F} .
-
-    Args:
-        weight: Weight matrix of shape (m, n) [W].
-        grad: Gradient of the same shape [G].
-        weight_decay: Decay as torch's optimizers take it [λ], positive.
-        kind: The norm, on both sides.
-
-    Raises:
-        ValueError: If ``weight_decay`` is not positive.
-
-    Example:
-        >>> weight = torch.eye(2)
-        >>> float(stationarity_gap(weight, grad=-0.1 * weight, weight_decay=0.1))
-        0.0
-    """
-    expect(
-        weight_decay > 0,
-        "weight_decay",
-        "positive",
-        weight_decay,
-        "The bound requires weight decay.",
-    )
-    # W = (residual − G)/λ with torch's decay, twice the λ of the paper. The authors' code divides by twice torch's
-    # decay, which is the bound for a problem with twice the decay of the one that was trained.
-    residual = grad + weight_decay * weight
-    norm: Tensor = torch.linalg.matrix_norm(residual, ord="fro" if kind == "fro" else 2)
-    return norm.div(weight_decay * torch.linalg.matrix_norm(weight))
+from typing import NamedTuple
 
 
 class Transfer(NamedTuple):
@@ -204,31 +141,3 @@ def trajectory_rank_bound(tails: Sequence[tuple[int, float]], eps: float) -> int
         True
     """
     return min((k for k, tail in tails if tail <= eps), default=None)
-
-
-def asymptotic_rank_bound(
-    batch_size: int, lr: float, weight_decay: float, eps: float, num_uses: int = 1
-) -> float:
-    r"""Compute the paper's bound for long training at constant settings, :math:`P B \log(2/\epsilon) / (\mu \lambda)`.
-
-    It supposes that the norm of the weights no longer changes, and can be violated while the norm falls. It shows a
-    trend and is far above any rank: B = 16, μ = 0.1, λ = 5e-4 and ε = 1e-3 give 2.4 million.
-
-    Args:
-        batch_size: Samples behind one step [B].
-        lr: Learning rate [μ].
-        weight_decay: Decay as torch's optimizers take it [λ, twice the factor of the squared norm in the loss].
-        eps: Relative threshold [ε].
-        num_uses: How often one sample uses the matrix [P].
-
-    Raises:
-        ValueError: If ``lr * weight_decay`` is not positive.
-
-    Example:
-        >>> round(asymptotic_rank_bound(16, lr=0.1, weight_decay=5e-4, eps=1e-3) / 1e6, 1)
-        2.4
-    """
-    shrink = lr * weight_decay
-    expect(shrink > 0, "lr * weight_decay", "positive", shrink, "The bound requires weight decay.")
-    # The paper has 2μλ in the denominator, with λ for half of torch's decay.
-    return num_uses * batch_size * math.log(2 / eps) / shrink

@@ -20,7 +20,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Literal, TypeAlias, get_args
+from typing import Literal, TypeAlias, get_args
 
 import torch
 from torch import Tensor
@@ -110,7 +110,11 @@ class SpectralMeasures:
         return min(needed.get(name, 1e-3) for name in self.measures)
 
     def of(self, matrices: Iterable[Tensor]) -> dict[str, Tensor]:
-        """Measure matrices of any sizes, as ``spectral_stats_of``."""
+        """Measure matrices of any sizes; return a tensor with one value per matrix for each measure.
+
+        The matrices are taken one at a time, so that a generator need not hold them all. Results are on the device of
+        the first matrix, and only the decompositions wait for it.
+        """
         limits: list[Tensor] = []
         # A generator can be read only once, so limits are collected while its matrices pass.
         watched = self._watch(matrices, limits)
@@ -254,29 +258,6 @@ def spectral_stats(
         power=power,
         dtype=dtype,
     ).of_batch(weight)
-
-
-def spectral_stats_of(matrices: Iterable[Tensor], **settings: Any) -> dict[str, Tensor]:
-    """Measure the spectra of matrices of any sizes, decomposed together.
-
-    The matrices are taken one at a time, so that a generator need not hold them all. Results are on the device of the
-    first matrix; nothing but the decompositions themselves waits for it.
-
-    Args:
-        matrices: Tensors of shape (m, n), each with its own m and n.
-        **settings: As for :func:`spectral_stats`.
-
-    Returns:
-        For each key of :func:`spectral_stats` a tensor with one value per matrix.
-
-    Raises:
-        ValueError: As for :func:`spectral_stats`.
-
-    Example:
-        >>> spectral_stats_of([torch.eye(3), torch.eye(5, 9)], measures=["stable_rank"])
-        {'stable_rank': tensor([3., 5.])}
-    """
-    return SpectralMeasures(**settings).of(matrices)
 
 
 def _rounding_limit(matrix: Tensor) -> Tensor:

@@ -1,4 +1,4 @@
-r"""The excess risk of mini-batch SGD with a constant step on least squares: exactly for Gaussian features, and bounds.
+r"""The exact excess risk of mini-batch SGD with a constant step on least squares with Gaussian features.
 
 For u = w − w*, Gaussian features with the covariance H = diag(h) and noise with the covariance Σ = diag(σ), the
 diagonal φ of E[uuᵀ] obeys
@@ -22,7 +22,6 @@ from torch import Tensor
 
 from lightning_sgd._inputs.validation import expect
 from lightning_sgd.functional.precision import to_float64
-from lightning_sgd.functional.step_size.least_squares import LeastSquaresConstants
 
 
 class ExactRisk(NamedTuple):
@@ -37,23 +36,6 @@ class ExactRisk(NamedTuple):
     average: float
     last: float
     covariance: Tensor
-
-
-class RiskBound(NamedTuple):
-    """A bound on the expected excess risk.
-
-    Attributes:
-        bias: From the distance of the start, forgotten exponentially during the steps before the tail.
-        variance: From the noise, falling like one over the samples of the tail.
-    """
-
-    bias: float
-    variance: float
-
-    @property
-    def total(self) -> float:
-        """The bound."""
-        return self.bias + self.variance
 
 
 @torch.no_grad()
@@ -107,43 +89,3 @@ def exact_risk_gaussian(
     common = (shrunk / length).square() * to_float64(start)
     mean = tail / length**2 / num_ranks + (1 - 1 / num_ranks) * common
     return ExactRisk(float(h @ mean) / 2, float(h @ phi) / 2, phi)
-
-
-def tail_average_bound(
-    constants: LeastSquaresConstants,
-    *,
-    lr: float,
-    batch_size: int,
-    num_samples: int,
-    tail_start: int,
-    excess_risk: float,
-    num_ranks: int = 1,
-) -> RiskBound:
-    r"""Bound the expected excess risk of the mean over the tail of mini-batch SGD on least squares.
-
-    .. math::
-        \frac{(1-\gamma\mu)^s}{\gamma^2\mu^2N^2}\cdot\frac{2+(P-1)(1-\gamma\mu)^s}{P}\,(L(w_0)-L(w^*))
-        + \frac{4\hat\sigma^2}{PbN}, \qquad N = \frac{n}{Pb} - s
-
-    It holds for steps up to half of :func:`max_learning_rate`.
-
-    Args:
-        constants: Of the problem.
-        lr: Learning rate [γ].
-        batch_size: Samples of a step [b].
-        num_samples: Samples of all ranks together [n].
-        tail_start: Steps before the tail [s].
-        excess_risk: That of the first weights.
-        num_ranks: Ranks that average their tails once [P].
-
-    Raises:
-        ValueError: If no step is left for the tail.
-    """
-    length = num_samples / (num_ranks * batch_size) - tail_start
-    remedy = "Start averaging earlier, or reduce the batch size."
-    expect(length > 0, "tail_start", "before the last step", tail_start, remedy)
-    progress = lr * constants.mu
-    left = (1 - progress) ** tail_start
-    bias = left / (progress * length) ** 2 * (2 + (num_ranks - 1) * left) / num_ranks
-    variance = 4 * constants.sigma2_mle / (num_ranks * batch_size * length)
-    return RiskBound(bias * excess_risk, variance)

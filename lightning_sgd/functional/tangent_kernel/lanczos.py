@@ -175,6 +175,3 @@ def _pairs_above(run: Lanczos, least: float, k: int, tol: float) -> tuple[Tensor
         is_known = has_all and bool((errors[:num] <= tol * values[:num]).all())
         is_known = is_known or run.off_diagonal[-1] == 0
     return values[is_above], vectors[is_above.to(vectors.device)]
-
-
-wide_dtype = widest_dtype  # its released name

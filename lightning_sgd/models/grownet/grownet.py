@@ -224,12 +224,6 @@ class GrowNet(DistinctHyperparameters, PhasedModule):
         """The number of learners in the model, including the one being trained."""
         return len(self.ensemble.learners)
 
-    @property
-    def boost_rates(self) -> Tensor:
-        """The boost rate of each learner, shape (K,)."""
-        rates = [self.ensemble.rate(number).detach() for number in range(self.num_fitted)]
-        return torch.stack(rates) if rates else self.ensemble.initial_score.new_zeros(0)
-
     def forward(self, x: Tensor) -> Tensor:
         """Compute the scores, shape (b, O), for inputs of shape (b, d)."""
         scores: Tensor = self.ensemble(x)

@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 import torch
 from support import few_bits
+from support.few_bits import pack_blocks, unpack_blocks
 from support.markers import in_full_matrix
 
 from lightning_sgd._tensors import devices
@@ -11,8 +12,6 @@ from lightning_sgd.functional.distributed.block_layout import BlockLayout
 from lightning_sgd.functional.distributed.quantization import (
     FORMATS,
     ErrorFeedback,
-    pack_blocks,
-    unpack_blocks,
 )
 
 each_format = pytest.mark.parametrize("kind", ["int2", "int1"])

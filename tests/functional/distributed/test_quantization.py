@@ -6,6 +6,7 @@ from typing import get_args
 import numpy as np
 import pytest
 import torch
+from support.few_bits import pack_blocks, unpack_blocks
 
 from lightning_sgd._tensors import devices
 from lightning_sgd.functional.distributed.block_layout import BlockLayout
@@ -13,10 +14,6 @@ from lightning_sgd.functional.distributed.quantization import (
     FORMATS,
     Compression,
     ErrorFeedback,
-    add_unpacked_,
-    pack_blocks,
-    pack_with_feedback_,
-    unpack_blocks,
 )
 
 KINDS = ["bf16", "int8", "int4"]
@@ -64,7 +61,7 @@ def test_feedback_delivers_what_one_round_would_round_to_zero(kind, num_blocks):
     values[:, 0] = 1.0
     residual, total = torch.zeros_like(values), torch.zeros_like(values)
     for _ in range(20):
-        add_unpacked_(total, pack_with_feedback_(residual.add_(values), kind), kind)
+        FORMATS[kind].accumulate_(total, FORMATS[kind].pack_(residual.add_(values)), 1.0)
     torch.testing.assert_close(total + residual, 20 * values, rtol=0, atol=1e-12)
     assert (residual.abs() <= {"bf16": 2**-8, "int8": 1 / 254, "int4": 1 / 14}[kind] * 1.001).all()
 
@@ -107,7 +104,7 @@ def test_the_probe_finds_what_is_not_finite(kind, value):
 def test_the_feedback_of_unused_weights_never_becomes_subnormal(kind):
     residual = blocks(4)
     for _ in range(100):
-        packed = pack_with_feedback_(residual, kind)
+        packed = FORMATS[kind].pack_(residual)
     assert not unpack_blocks(packed, kind).any()
     assert residual.abs().max() < 1e-29
     assert residual[residual != 0].abs().median() > torch.finfo().tiny

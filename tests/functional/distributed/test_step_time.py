@@ -12,8 +12,6 @@ from lightning_sgd.functional.distributed.step_time import (
     Link,
     Replicas,
     choose_strategy,
-    list_choices,
-    longest_period,
     waiting_times,
 )
 
@@ -53,14 +51,6 @@ def test_what_ranks_wait_by_hand():
     assert accumulated["ddp"].seconds() == pytest.approx(4 + 6)
 
 
-@pytest.mark.parametrize("name", ["local_sgd", "gossip_pga", "overlap_local_sgd"])
-def test_the_shortest_period_is_the_first_that_is_allowed(name):
-    waiting = waiting_times(Costs(all_reduce=7.3, swap=0.4), compute=1.1, num_bytes=BUCKET)[name]
-    for allowed in (0.4137, 0.5, 1.0, 2.0, 7.3, 9.0):
-        tried = next(period for period in range(1, 1000) if waiting.seconds(period) <= allowed)
-        assert waiting.shortest_period(allowed) == tried
-
-
 def test_the_times_are_within_a_fifth_of_what_the_lab_has_measured(root):
     lab = json.loads((root / "docs/results/netlab.json").read_text())
     rows = [row for row in lab["rows"] if row["rate"] in SPEEDS and not row["straggles"]]
@@ -76,27 +66,6 @@ def test_the_times_are_within_a_fifth_of_what_the_lab_has_measured(root):
             assert told == pytest.approx(row["ms"], rel=0.2), (row["rate"], row["label"])
             compared += 1
     assert compared == len(LABELS) * len(SPEEDS)
-
-
-def listed(costs, num_ranks=8, longest=20):
-    choices = list_choices(waiting_times(costs, 9.0, BUCKET), 9.0, num_ranks, longest)
-    return {choice.strategy: choice.period for choice in choices}
-
-
-def test_what_suits_a_training():
-    # Ranks may wait for 1 s beside 9 s of computation.
-    assert listed(Costs(18.0, 2.0)) == {"ddp": 1, "local_sgd": 18, "overlap_local_sgd": 2}
-    # Theory allows a shorter period only; a message to one peer is quick enough: 0.5 + 17.5/35.
-    assert listed(Costs(18.0, 0.5), longest=17) == {
-        "ddp": 1,
-        "gossip_pga": 35,
-        "overlap_local_sgd": 2,
-    }
-    assert "gossip_pga" not in listed(Costs(18.0, 0.5), num_ranks=3)
-
-
-def test_the_longest_period_is_the_root_of_steps_per_rank():
-    assert [longest_period(steps, 4) for steps in (3, 399, 400, 40_000)] == [1, 9, 10, 100]
 
 
 def test_ddp_stays_unless_a_tenth_is_saved():

@@ -13,7 +13,6 @@ from torch import nn
 from lightning_sgd.functional.spectra import input_span
 from lightning_sgd.functional.spectra.input_span import (
     InputGram,
-    conv_patch_gram,
     decompose_weight,
     has_input_span,
     input_span_projector,
@@ -38,6 +37,12 @@ CONVOLUTIONS = {
 
 # torch says that it copies the input to pad it unevenly.
 pytestmark = pytest.mark.filterwarnings("ignore:Using padding='same' with even kernel:UserWarning")
+
+
+def conv_patch_gram(x, conv):
+    total = InputGram(conv, x.device)
+    total.add(x)
+    return total.gram
 
 
 def images(conv, num=5):

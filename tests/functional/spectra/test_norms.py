@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from lightning_sgd.functional.spectra.gram import GramQueue
 from lightning_sgd.functional.spectra.norms import extreme_norms
-from lightning_sgd.functional.spectra.spectral_stats import spectral_stats, spectral_stats_of
+from lightning_sgd.functional.spectra.spectral_stats import SpectralMeasures, spectral_stats
 
 
 def normal(*shape, seed=0):
@@ -116,7 +116,7 @@ def test_the_cheap_stable_rank_needs_no_gram_matrix(monkeypatch):
 
     monkeypatch.setattr(GramQueue, "put", refuse)
     batch = spectral_stats(matrix, measures=["stable_rank"], method="cheap")["stable_rank"]
-    each = spectral_stats_of(matrix, measures=["stable_rank"], method="cheap")["stable_rank"]
+    each = SpectralMeasures(measures=["stable_rank"], method="cheap").of(matrix)["stable_rank"]
     assert batch.shape == each.shape == (2,)
     torch.testing.assert_close(batch, exact, rtol=1e-2, atol=0)
     torch.testing.assert_close(each, batch, rtol=0, atol=0)

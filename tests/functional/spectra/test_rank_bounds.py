@@ -8,16 +8,14 @@ import math
 import numpy as np
 import pytest
 import torch
+from support.paper_formulas import asymptotic_rank_bound, gradient_rank_bound, stationarity_gap
 
 from lightning_sgd import MaSS
 from lightning_sgd.functional.optim.mass import mass_coefficients
 from lightning_sgd.functional.spectra.rank_bounds import (
     Transfer,
     Window,
-    asymptotic_rank_bound,
-    gradient_rank_bound,
     sgd_transfer,
-    stationarity_gap,
     trajectory_rank_bound,
     trajectory_tails,
 )
@@ -204,13 +202,6 @@ def test_transfers_compose_like_matrices():
     a, b = Transfer(0.9, -0.1, 0.2, 0.8), Transfer(0.5, 0.3, -0.7, 0.1)
     product = np.array(a).reshape(2, 2) @ np.array(b).reshape(2, 2)
     np.testing.assert_allclose(np.array(a.after(b)).reshape(2, 2), product)
-
-
-def test_numbers_without_a_bound_are_refused():
-    with pytest.raises(ValueError, match=r"Expected `weight_decay` to be positive, got 0\.0"):
-        stationarity_gap(torch.eye(2), torch.eye(2), 0.0)
-    with pytest.raises(ValueError, match=r"Expected `lr \* weight_decay` to be positive"):
-        asymptotic_rank_bound(1, lr=0.1, weight_decay=0.0, eps=0.1)
 
 
 def test_a_zero_matrix_has_no_tail():

@@ -26,7 +26,6 @@ from lightning_sgd.functional.spectra.rank_measures import (
 from lightning_sgd.functional.spectra.spectral_stats import (
     SpectralMeasures,
     spectral_stats,
-    spectral_stats_of,
 )
 
 SOFT = {
@@ -82,7 +81,7 @@ def test_of_two_one_one_by_hand(matrix):
         stats = spectral_stats(weight, measures=EVERY, **arguments)
     else:
         weights = [weight, torch.eye(5)]
-        stats = spectral_stats_of(weights, measures=EVERY, **arguments)
+        stats = SpectralMeasures(measures=EVERY, **arguments).of(weights)
         stats = {key: values[0] for key, values in stats.items()}
     assert {key: value.item() for key, value in stats.items()} == pytest.approx(expected, rel=1e-6)
     squares = spectral_stats(weight, measures=["effective_rank"], power=2)["effective_rank"]
@@ -228,14 +227,14 @@ def test_matrices_of_all_sizes_share_one_table():
     # What the callback logs: every layer, whatever its shape and type, and dead layers too.
     weights = [normal(9, 30), normal(40, 9, seed=1).double(), torch.zeros(5, 5), torch.eye(12)]
     weights.append(torch.full((3, 4), torch.inf))
-    table = spectral_stats_of(iter(weights), measures=EVERY)
+    table = SpectralMeasures(measures=EVERY).of(iter(weights))
     assert tuple(table) == SpectralMeasures(measures=EVERY).keys
     for i, weight in enumerate(weights[:4]):
         for key, value in spectral_stats(weight, measures=EVERY).items():
             assert table[key][i].item() == pytest.approx(value.item(), rel=1e-5), key
             assert weight.any() or value == 0
     assert all(values[4].isnan() for values in table.values())
-    assert all(values.shape == (0,) for values in spectral_stats_of([], measures=EVERY).values())
+    assert all(values.shape == (0,) for values in SpectralMeasures(measures=EVERY).of([]).values())
 
 
 def test_batches_have_the_measures_of_their_matrices():
@@ -250,8 +249,8 @@ def test_batches_have_the_measures_of_their_matrices():
 def test_the_cheap_method_agrees_with_the_spectrum():
     weights = [normal(20, 30), normal(200, 220, seed=1), torch.zeros(4, 4)]
     measures = ["stable_rank", "participation_ratio", "frobenius_norm", "spectral_norm"]
-    cheap = spectral_stats_of(weights, measures=measures, method="cheap")
-    full = spectral_stats_of(weights, measures=measures)
+    cheap = SpectralMeasures(measures=measures, method="cheap").of(weights)
+    full = SpectralMeasures(measures=measures).of(weights)
     for key in measures:
         torch.testing.assert_close(cheap[key].double(), full[key].double(), rtol=6e-3, atol=0)
     alone = spectral_stats(weights[1], measures=measures, method="cheap")
@@ -329,4 +328,4 @@ def test_a_table_needs_matrices():
     with pytest.raises(
         ValueError, match=r"Expected `matrices` to be two-dimensional, got \(2, 3, 4\)"
     ):
-        spectral_stats_of([torch.zeros(2, 3, 4)])
+        SpectralMeasures().of([torch.zeros(2, 3, 4)])

@@ -6,13 +6,11 @@ import numpy as np
 import pytest
 import torch
 from support.least_squares import fourth_moment, risks
+from support.paper_formulas import tail_average_bound
 
 from lightning_sgd import max_learning_rate
 from lightning_sgd.functional.step_size.least_squares import constants_of_moments
-from lightning_sgd.functional.step_size.tail_averaging import (
-    exact_risk_gaussian,
-    tail_average_bound,
-)
+from lightning_sgd.functional.step_size.tail_averaging import exact_risk_gaussian
 
 SPECTRUM = 1 / torch.arange(1.0, 51.0, dtype=torch.float64)
 FIVE = torch.tensor([1.0, 0.8, 0.6, 0.5, 0.4], dtype=torch.float64)
@@ -108,5 +106,3 @@ def test_the_bound_in_numbers():
 def test_a_tail_without_a_step_is_refused():
     with pytest.raises(ValueError, match="Expected `tail_start` to be in"):
         exact(FIVE, 1, 10, 10)
-    with pytest.raises(ValueError, match="Expected `tail_start` to be before the last step"):
-        bound(1, 10, 10)

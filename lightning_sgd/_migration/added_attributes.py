@@ -102,8 +102,8 @@ def _module_weights(old: Any) -> ModuleWeights:
 
 def _fixed_source(old: Any) -> Callable[[object], bool]:
     """Begin new sums, as any ``fit`` does. These releases never chose extra passes in place of a source."""
-    NoiseRecorder.__init__(old, old.num_coordinates, old.by_layer, old.seed, _never)
-    return _never
+    NoiseRecorder.__init__(old, old.num_coordinates, old.by_layer, old.seed, never)
+    return never
 
 
 def _recorder(old: Any) -> object:
@@ -130,7 +130,8 @@ def _gradient_norms(old: Any) -> GradientNorms:
     return norms
 
 
-def _never(_: object) -> bool:
+def never(_: object) -> bool:
+    """Return ``False``. A migrated monitor holds this function, and so do its own pickles."""
     return False
 
 

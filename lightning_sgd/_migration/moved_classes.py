@@ -1,0 +1,102 @@
+"""Let the unpickler find a class that has moved or was renamed since a release pickled its objects."""
+
+import sys
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from importlib.util import module_from_spec
+from types import ModuleType
+
+from torch import Tensor
+
+from lightning_sgd._inputs.csv_syntax import Layout
+from lightning_sgd._inputs.notation import Parsed
+from lightning_sgd._migration.added_attributes import never
+from lightning_sgd._run.worker_results import WorkerResults
+from lightning_sgd.callbacks._monitoring.collected import ExtraPasses
+from lightning_sgd.callbacks._monitoring.gradient_collector import KeptBatches
+from lightning_sgd.callbacks._monitoring.recorders._batch_sources import (
+    Microbatches,
+    Ranks,
+    Successive,
+)
+from lightning_sgd.callbacks.rank_monitor.layers import Layer
+from lightning_sgd.callbacks.rank_monitor.summaries import Summary
+from lightning_sgd.callbacks.tail_averaging.module_weights import SwappedTensors
+from lightning_sgd.callbacks.tail_averaging.tail_averaging import LoopPatches
+from lightning_sgd.functional.distributed.traffic import PeakBytes
+from lightning_sgd.strategies._averaging.compensation import ScaledStep, ShorteningMeter
+from lightning_sgd.strategies._averaging.drift_correction import UserClipping
+from lightning_sgd.strategies._averaging.mean_model import MeanModel
+from lightning_sgd.strategies._averaging.round_means import Mean, PackedMean
+from lightning_sgd.strategies._averaging.rounds import Round, Rounds, RoundSettings
+from lightning_sgd.strategies._checkpoints.saved_weights import SavedWeights
+from lightning_sgd.strategies._core.evaluation import Evaluation
+from lightning_sgd.strategies._core.rank_checkpoints import RankCheckpoints
+from lightning_sgd.strategies._core.traffic_log import TrafficLog
+from lightning_sgd.strategies._guards.reload_history import History, Sampler
+from lightning_sgd.strategies._guards.reload_watch import ReloadWatch
+from lightning_sgd.strategies._stopping.grace_period import GracePeriod
+from lightning_sgd.strategies._weights.hook_edits import FollowedBuffers
+from lightning_sgd.strategies._weights.parameters import OptimizerParameters
+from lightning_sgd.strategies._weights.replica_layout import ReplicaLayout
+
+MOVED: dict[str, object] = {
+    "_compat.pickles._never": never,
+    "_system.loader_workers.WorkerShield": GracePeriod,
+    "callbacks._monitoring._kept_batches.KeptBatches": KeptBatches,
+    "callbacks._monitoring.recorders.noise_recorder._Microbatches": Microbatches,
+    "callbacks._monitoring.recorders.noise_recorder._Ranks": Ranks,
+    "callbacks._monitoring.recorders.noise_recorder._Successive": Successive,
+    "callbacks._monitoring.recorders.recorder.Collected": ExtraPasses,
+    "callbacks._monitoring.worker_results.WorkerResults": WorkerResults,
+    "callbacks.rank_monitor.collapse.Summary": Summary,
+    "callbacks.rank_monitor.feature_hooks.Layer": Layer,
+    "callbacks.tail_averaging.swapped_tensors.SwappedTensors": SwappedTensors,
+    "callbacks.tail_averaging.tail_averaging._LoopPatches": LoopPatches,
+    "data.tables.csv_syntax.Layout": Layout,
+    "data.tables.notation.Parsed": Parsed,
+    "strategies._base._user_clipping.UserClipping": UserClipping,
+    "strategies._base._user_clipping._UserClipping": UserClipping,
+    "strategies._base.checkpoints.rank_checkpoints.RankCheckpoints": RankCheckpoints,
+    "strategies._base.checkpoints.saved_weights.SavedWeights": SavedWeights,
+    "strategies._base.compensation.meter.ShorteningMeter": ShorteningMeter,
+    "strategies._base.compensation.scaled_step.ScaledStep": ScaledStep,
+    "strategies._base.evaluation.Evaluation": Evaluation,
+    "strategies._base.grace_period.GracePeriod": GracePeriod,
+    "strategies._base.hook_edits.FollowedBuffers": FollowedBuffers,
+    "strategies._base.mean_model.MeanModel": MeanModel,
+    "strategies._base.outer_rounds.PeakBytes": PeakBytes,
+    "strategies._base.reloads.history.History": History,
+    "strategies._base.reloads.sampler.Sampler": Sampler,
+    "strategies._base.reloads.watch.ReloadWatch": ReloadWatch,
+    "strategies._base.replica.Replica": OptimizerParameters,
+    "strategies._base.replica_layout.ReplicaLayout": ReplicaLayout,
+    "strategies._base.rounds.Round": Round,
+    "strategies._base.rounds.RoundSettings": RoundSettings,
+    "strategies._base.rounds.Rounds": Rounds,
+    "strategies._base.traffic_log.TrafficLog": TrafficLog,
+    "strategies._comm.round_means.Mean": Mean,
+    "strategies._comm.round_means.PackedMean": PackedMean,
+    # PrioritySampling could leave these subclasses in the checkpoints of 0.1.0.
+    "sampling.loss_recorder.Overheard": Tensor,
+    "sampling.loss_recorder.TrackedTensor": Tensor,
+}
+"""By the path that pickles hold, relative to ``lightning_sgd``. Programs must not import from these paths."""
+
+
+def register_moved_classes() -> None:
+    """Put each class of the table where the unpickler looks for it."""
+    for path, target in MOVED.items():
+        module, _, name = f"lightning_sgd.{path}".rpartition(".")
+        setattr(_import_or_create(module), name, target)
+
+
+def _import_or_create(name: str) -> ModuleType:
+    """Return the module of this name, or an empty one if it no longer exists."""
+    try:
+        return import_module(name)
+    except ModuleNotFoundError:
+        # An unpickler that makes the first import of this package also looks for the parents.
+        _import_or_create(name.rpartition(".")[0])
+        sys.modules[name] = module_from_spec(ModuleSpec(name, loader=None))
+        return sys.modules[name]
