@@ -18,6 +18,7 @@ from typing import Any
 
 from docutils import nodes
 from docutils.core import publish_doctree
+from lightning.pytorch import LightningModule
 
 import lightning_sgd
 from lightning_sgd._claims import CLAIMS, WITHOUT_CLAIM
@@ -335,10 +336,11 @@ def _public_members(cls: type) -> set[str]:
     ours = [base for base in cls.__mro__ if base.__module__.startswith("lightning_sgd")]
     members = {name for base in ours for name in vars(base) if not name.startswith("_")}
     methods = [x for x in CATALOGUE if cls.__name__ in {plugin.name for plugin in x.plugins}]
-    if not methods:
+    if not methods or issubclass(cls, LightningModule):
         return members
     docstring = inspect.cleandoc(cls.__doc__ or "")
-    named = set(re.findall(r":(?:meth|attr):`(\w+)`", docstring))
+    named = {"state_dict", "load_state_dict"}
+    named |= set(re.findall(r":(?:meth|attr):`(\w+)`", docstring))
     for section in re.findall(r"^Attributes:\n((?: .*\n?)+)", docstring, re.MULTILINE):
         named |= set(re.findall(r"^    (\w+):", section, re.MULTILINE))
     card = (DOCS.parent / methods[0].card).read_text(encoding="utf-8")
