@@ -40,12 +40,15 @@ def written_by_hand(name):
     """Return the config that a user writes, which names the plug-in and none of its arguments."""
     config = {
         "seed_everything": 0,
-        "model": {"class_path": "DigitsClassifier", "init_args": {"hidden_sizes": [8]}},
+        "model": {
+            "class_path": "lightning_sgd.DigitsClassifier",
+            "init_args": {"hidden_sizes": [8]},
+        },
         "data": {
-            "class_path": "DigitsDataModule",
+            "class_path": "lightning_sgd.DigitsDataModule",
             "init_args": {"num_test": 1276, "batch_size": 32},
         },
-        "optimizer": {"class_path": "Adam", "init_args": {"lr": 0.01}},
+        "optimizer": {"class_path": "torch.optim.Adam", "init_args": {"lr": 0.01}},
         "trainer": {
             "accelerator": "cpu",
             "devices": 1,
@@ -56,7 +59,7 @@ def written_by_hand(name):
             "enable_model_summary": False,
             "callbacks": ["support.frozen_checkpoints.SaveHere"],
             "logger": {
-                "class_path": "CSVLogger",
+                "class_path": "lightning.pytorch.loggers.CSVLogger",
                 "init_args": {"save_dir": ".", "name": "run", "version": ""},
             },
         },
@@ -66,9 +69,9 @@ def written_by_hand(name):
         config["trainer"]["devices"] = NUM_RANKS
         config["data"]["init_args"]["batch_size"] //= NUM_RANKS
     elif name in CALLBACKS:
-        config["trainer"]["callbacks"].insert(0, CALLBACKS[name])
+        config["trainer"]["callbacks"].insert(0, f"lightning_sgd.{CALLBACKS[name]}")
     else:
-        config["optimizer"] = {"class_path": "SignProx"}
+        config["optimizer"] = {"class_path": "lightning_sgd.SignProx"}
     return config
 
 
