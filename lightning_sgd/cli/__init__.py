@@ -1,7 +1,7 @@
 """The ``lightning-sgd`` command: LightningCLI's four subcommands plus this package's own.
 
-Lightning's parsers are built only by the four commands that need them, and ``list``, ``explain``, ``report`` and
-``--help`` answer without torch and Lightning.
+Lightning's parsers are built only by the four commands that need them, and the console script answers ``list``,
+``explain``, ``report`` and ``--help`` without torch and Lightning.
 """
 
 from importlib import import_module
