@@ -67,17 +67,10 @@ nitpick_ignore_regex = [
     (r"py:.*", "|".join(sorted(aliases()))),
     (r"py:.*", r"np\..*"),  # as NumPy's types are written where they are no import at run time
     # Types of attributes that no user makes.
-    (r"py:.*", r"lightning_sgd\.strategies\.byzantine\.sharded_rule\.StepReport"),
     (r"py:.*", r"lightning_sgd\.strategies\._comm\.all_to_all\.AllToAll"),
-    (r"py:.*", r"lightning_sgd\.strategies\._stopping\.preemption\.SharedStop"),
-    (r"py:.*", r"lightning_sgd\.strategies\._weights\.parameters\.OptimizerParameters"),
     (r"py:.*", r"lightning_sgd\.strategies\._equal\.gradient_replica\.GradientReplica"),
-    (r"py:.*", r"lightning_sgd\.strategies\.elastic_local_sgd\.rounds\.CommittedModel"),
-    (r"py:.*", r"lightning_sgd\.functional\.distributed\.traffic\.Traffic"),
     (r"py:.*", r"lightning_sgd\.functional\.noise\.spikes\.NormHistory"),
-    (r"py:.*", r"lightning_sgd\.callbacks\._monitoring\.recorders\..*"),
     (r"py:.*", r"lightning_sgd\.sampling\.draw\.Draw"),
-    (r"py:.*", r"lightning_sgd\.optimizers\.ml_bfgs\.block\.CurvatureStats"),
     (r"py:.*", r"lightning_sgd\.functional\.tangent_kernel\.operator\.SymmetricOperator"),
     (r"py:.*", r"lightning_sgd\.functional\.step_size\.diminishing\.DiminishingSteps"),
     (r"py:.*", r"(BoostingLoss|Selection|SupportsErrorModel|True|_AX_TYPE|_PLOT_OUT_TYPE)"),

@@ -6,11 +6,9 @@ the end of the uninterrupted run. Local SGD's folder also has the log and the fi
 
 from __future__ import annotations
 
-import os
 import shutil
 import sys
 from functools import partial
-from pathlib import Path
 from unittest.mock import patch
 
 import pytest
@@ -77,14 +75,11 @@ def written_by_hand(name):
 
 def fit_each(commands):
     """Run ``fit`` with each list of arguments in its folder, so that no file names a path of this machine."""
-    before = Path.cwd()
-    try:
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        monkeypatch.setattr(sys, "argv", ["lightning-sgd"])
         for folder, words in commands.items():
-            os.chdir(folder)
-            with patch.object(sys, "argv", ["lightning-sgd"]):
-                main(["fit", *map(str, words)])
-    finally:
-        os.chdir(before)
+            monkeypatch.chdir(folder)
+            main(["fit", *map(str, words)])
 
 
 def fit_each_on_rank(commands, rank):
