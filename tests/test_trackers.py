@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import json
 import warnings
 from functools import partial
@@ -10,12 +11,14 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from fsspec import filesystem
 from lightning.pytorch.callbacks import LambdaCallback
 from lightning.pytorch.loggers import CSVLogger, MLFlowLogger, TensorBoardLogger, WandbLogger
 from support.training import Regression, batches, trainer
+from torch.utils.data import DataLoader, Dataset
 
 from lightning_sgd import HardSampleMonitor, RankMonitor
-from lightning_sgd.callbacks.hard_sample_monitor import outputs
+from lightning_sgd._run import shared_scores
 from lightning_sgd.report.sources import find_runs
 
 sgd = partial(torch.optim.SGD, lr=0.05)
@@ -79,6 +82,17 @@ class MLflow(Quiet, MLFlowLogger):
             self.keys.append((key, step))
 
 
+def scores_in(folder):
+    """The columns of the table that a tracker may have."""
+    with (folder / "hard_samples.csv").open(newline="") as file:
+        rows = list(csv.DictReader(file))
+    names = [
+        x for x in rows[0] if x in {"index", "score", "visits", "original_index", "ranking_score"}
+    ]
+    lines = [names, *([row[name] for name in names] for row in rows)]
+    return "".join(",".join(line) + "\n" for line in lines).encode()
+
+
 def fit(folder, logger, *callbacks, **settings):
     run = trainer(folder, logger=logger, callbacks=list(callbacks), log_every_n_steps=1, **settings)
     run.fit(Regression(sgd), batches())
@@ -95,10 +109,70 @@ def test_each_run_has_its_results_beside_its_checkpoints_and_in_the_tracker(tmp_
     for run in runs:
         folder = Path(run.checkpoint_callback.dirpath).parent
         assert json.loads((folder / "findings.json").read_text())["run"]["step"] == run.global_step
-        names = "findings.json", "hard_samples.csv", "rank_heat_map.png", "rank_heat_map.svg"
-        # Not hard_samples.json, which quotes the training data.
+        names = "findings.json", "rank_heat_map.png", "rank_heat_map.svg"
+        assert run.logger.files.pop("hard_samples.csv") == scores_in(folder)
         assert run.logger.files == {name: (folder / name).read_bytes() for name in names}
     assert not [each for each in tmp_path.iterdir() if each.is_file()]
+
+
+class Scans(Dataset):
+    """Images with a text, each from a file."""
+
+    def __init__(self, folder):
+        self.paths = [folder / f'patient,\n"{k}".png' for k in range(4)]
+        self.paths[0].touch()
+
+    def __len__(self):
+        return len(self.paths)
+
+    def __getitem__(self, index):
+        return torch.eye(4) * index, torch.ones(4, 1), self.paths[index].name
+
+
+class ScanRegression(Regression):
+    def training_step(self, batch, batch_idx):
+        return super().training_step(batch[:2], batch_idx)
+
+
+@pytest.mark.parametrize("kind", [Wandb, MLflow])
+def test_a_tracker_gets_no_image_text_label_or_path(tmp_path, kind):
+    logger = kind(tmp_path)
+    run = trainer(tmp_path, logger=logger, callbacks=[HardSampleMonitor()], log_every_n_steps=1)
+    run.fit(ScanRegression(sgd), DataLoader(Scans(tmp_path), batch_size=2))
+    folder = tmp_path / logger.name / "abc"
+    assert (folder / "hard_samples.png").is_file()
+    assert all("patient" in (folder / f"hard_samples.{x}").read_text() for x in ("csv", "json"))
+    assert logger.files.keys() == {"findings.json", "hard_samples.csv"}
+    assert logger.files["hard_samples.csv"] == scores_in(folder)
+    assert b"patient" not in logger.files["findings.json"]
+    assert not getattr(logger, "images", None)
+
+
+@pytest.mark.filterwarnings("ignore:Experiment logs directory")
+@pytest.mark.parametrize("is_first", [True, False], ids=["alone", "after a CSV logger"])
+def test_fits_that_share_a_run_keep_their_scores_and_findings_there(tmp_path, is_first):
+    def fit_with(tracker, epochs):
+        loggers = [tracker] if is_first else [CSVLogger(tmp_path, version=""), tracker]
+        fit(tmp_path, loggers, HardSampleMonitor(), max_epochs=epochs)
+        return dict(tracker.files)
+
+    shared = MLflow(tmp_path)
+    first = fit_with(shared, epochs=1)
+    second = fit_with(shared, epochs=2)
+    for name in ("findings.json", "hard_samples.csv"):
+        assert second[f"earlier_1_{name}"] == first[name] != second[name]
+    assert fit_with(MLflow(tmp_path, "another"), epochs=1).keys() == first.keys()
+
+
+def test_the_findings_mask_the_password_of_a_folder(tmp_path):
+    logger = MLflow(tmp_path)
+    logger.save_dir = "memory://me:hunter2@store"
+    try:
+        fit(tmp_path, logger, rank())
+    finally:
+        filesystem("memory").rm(logger.save_dir, recursive=True)
+    assert b"memory://***@store" in logger.files["findings.json"]
+    assert b"hunter2" not in logger.files["findings.json"]
 
 
 def test_weights_and_biases_has_a_summary_and_images(tmp_path):
@@ -149,7 +223,7 @@ def test_tensorboard_has_text_and_the_pixels_of_the_file(tmp_path):
 
     assert "status: finished" in text("findings")
     assert f"HardSampleMonitor: [info, {monitor.findings[0].code}]" in " ".join(text("findings"))
-    assert text("hard_samples.csv") == (tmp_path / "hard_samples.csv").read_text().splitlines()[:65]
+    assert text("hard_samples.csv") == scores_in(tmp_path).decode().splitlines()[:65]
 
 
 def test_a_csv_logger_keeps_its_findings_beside_a_tracker(tmp_path):
@@ -188,11 +262,11 @@ def test_a_figure_that_cannot_be_saved_is_uploaded_in_both_formats(tmp_path):
 
 
 def test_of_a_huge_table_the_first_rows_are_uploaded(tmp_path, monkeypatch):
-    monkeypatch.setattr(outputs, "MAX_UPLOAD", 100)
+    monkeypatch.setattr(shared_scores, "MAX_UPLOAD", 100)
     fit(tmp_path, logger := MLflow(tmp_path), HardSampleMonitor())
     rows = logger.files["hard_samples_first_rows.csv"].splitlines()
     assert 2 < len(rows) < 10
-    assert rows == (tmp_path / "1/abc/hard_samples.csv").read_bytes().splitlines()[: len(rows)]
+    assert rows == scores_in(tmp_path / "1/abc").splitlines()[: len(rows)]
     assert "hard_samples.csv" not in logger.files
 
 

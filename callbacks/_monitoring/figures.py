@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from lightning.pytorch import Trainer
 
-from lightning_sgd._run.folders import is_remote, log_folder, save_file
+from lightning_sgd._run.earlier_results import save_result
+from lightning_sgd._run.folders import is_remote, log_folder
 from lightning_sgd._run.instances import numbered_key
 from lightning_sgd._run.log import record_figure, reporting, upload
 from lightning_sgd._run.trackers import Picture
@@ -67,11 +68,13 @@ def publish_if_possible(
     word: str = "figure",
     *,
     suffix: str = "",
+    shows_samples: bool = False,
 ) -> str:
     """Draw and publish a figure on rank 0; to be called on all ranks.
 
     Whatever goes wrong is a warning: by now the training is done.
     Files are named after ``stem``, and the figure in a logger after ``key``, both with the ``suffix`` of the instance.
+    A figure that ``shows_samples`` is training data, so the loggers do not get it.
     Returns a sentence with the path of the ``word``, or with the reason why there is none.
     """
     if getattr(trainer, "fast_dev_run", False):
@@ -89,25 +92,33 @@ def publish_if_possible(
         # Finding a place for each title measures all ticks, and none of these axes has any at the top.
         with rc_context({"axes.titley": 1.0}):
             figure = draw()
-        file = publish(figure, folder, trainer, stem + suffix, key)
+        file = publish(figure, folder, trainer, stem + suffix, key, shows_samples=shows_samples)
         said = f" {word.capitalize()}: {file}" if file else said
     return said  # noqa: RET504  # the block before may end early
 
 
-def publish(figure: Figure, folder: str, trainer: Trainer, stem: str, key: str) -> str | None:
+def publish(
+    figure: Figure,
+    folder: str,
+    trainer: Trainer,
+    stem: str,
+    key: str,
+    *,
+    shows_samples: bool = False,
+) -> str | None:
     """Save a figure as PNG and SVG, hand it to the loggers, and return the path of the PNG, if it was saved."""
     _fix_layout(figure)
     png = _rendered(figure, "png")
     svg = _rendered(figure, "svg")
-    # Both are uploaded first, so that a failure to save one does not cost the other.
-    upload(trainer, lambda tracker: tracker.add_file(f"{stem}.png", png))
-    upload(trainer, lambda tracker: tracker.add_file(f"{stem}.svg", svg))
     path = None
     with reporting(trainer, f"{stem}.png and {stem}.svg cannot be written to {folder}"):
-        path = save_file(folder, f"{stem}.png", png)
-        record_figure(trainer, key, save_file(folder, f"{stem}.svg", svg))
-    picture = Picture(figure, png, None if is_remote(folder) else path)
-    upload(trainer, lambda tracker: tracker.add_picture(key, picture))
+        path = save_result(trainer, folder, f"{stem}.png", png)
+        record_figure(trainer, key, save_result(trainer, folder, f"{stem}.svg", svg))
+    if not shows_samples:
+        picture = Picture(figure, png, None if is_remote(folder) else path)
+        upload(trainer, lambda tracker: tracker.add_file(f"{stem}.png", png))
+        upload(trainer, lambda tracker: tracker.add_file(f"{stem}.svg", svg))
+        upload(trainer, lambda tracker: tracker.add_picture(key, picture))
     return path
 
 

@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
-from lightning.fabric.utilities.cloud_io import get_filesystem
 from lightning.pytorch import Trainer
 from torch import Tensor
 
 from lightning_sgd._capture.row_values import as_array
-from lightning_sgd._run.folders import log_folder, save_file
+from lightning_sgd._run.earlier_results import new_result, save_result
+from lightning_sgd._run.folders import log_folder, path_of
 from lightning_sgd._run.log import reporting, upload
-from lightning_sgd._run.trackers import Tracker
-from lightning_sgd._system.commands import HARD_SAMPLES
+from lightning_sgd._run.shared_scores import send_scores
+from lightning_sgd._system.run_files import HARD_SAMPLES
 from lightning_sgd._system.terminal import printable
 from lightning_sgd._tensors.batches import leaves
 from lightning_sgd._tensors.distributed import reduce_max
@@ -31,6 +31,8 @@ from lightning_sgd.callbacks.hard_sample_monitor.findings import failed_samples
 from lightning_sgd.callbacks.hard_sample_monitor.table import SampleTable
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from matplotlib.figure import Figure
     from numpy.typing import NDArray
 
@@ -41,8 +43,6 @@ CELL_WIDTH = 1.3
 CELL_HEIGHT = 1.9
 CAPTION_HEIGHT = 0.65
 IMAGE_SIZE = 1.2
-MAX_UPLOAD = 50_000_000
-"""Bytes of the table that a tracker gets: more than a million rows, without paths."""
 
 
 @dataclass(slots=True)
@@ -67,17 +67,25 @@ def publish(trainer: Trainer, table: SampleTable, save_figure: bool, suffix: str
         origins = origins_in(trainer, torch.arange(len(table.counts), device="cpu"))
         first, _ = failed_samples(trainer, table)
         with reporting(trainer, f"{stem}.csv and {stem}.pt cannot be written to {folder}"):
-            said = _write_scores(table, folder, origins, first, suffix)
-            upload(trainer, partial(_send_scores, folder, stem))
+            with new_result(trainer, folder, f"{stem}.csv") as part:
+                _write_table(table, part, origins, first)
+            with new_result(trainer, folder, f"{stem}.pt") as part, part.open("wb") as file:
+                torch.save(_columns(table, origins), file)
+            scores = path_of(folder, f"{stem}.csv")
+            said = f" All scores: {scores}"
+            upload(trainer, partial(send_scores, scores, stem))
         with reporting(trainer, "The hardest samples cannot be shown"):
             samples = _hardest(trainer, table, origins, first)
             rows = [[_index(x), f"{x.score:.3g}", x.label, x.prediction, x.text] for x in samples]
-            save_file(folder, HARD_SAMPLES.format(suffix=suffix), json.dumps(rows).encode())
+            name = HARD_SAMPLES.format(suffix=suffix)
+            save_result(trainer, folder, name, json.dumps(rows).encode())
     images = [sample for sample in samples if sample.image is not None]
     # Only rank 0 knows whether there are images, and publishing is a collective.
     if save_figure and reduce_max(trainer, [len(images)])[0]:
         draw = partial(_draw, images)
-        figure = publish_if_possible(trainer, draw, STEM, f"{STEM}/hardest", suffix=suffix)
+        figure = publish_if_possible(
+            trainer, draw, STEM, f"{STEM}/hardest", suffix=suffix, shows_samples=True
+        )
         if said and f"{stem}.png" in figure:  # names the folder already
             said = f" All scores: {stem}.csv"
         said = figure + said
@@ -89,11 +97,7 @@ def _index(sample: Sample) -> str:
     return f"{sample.original} ({sample.index} of the subset)" if is_other else str(sample.index)
 
 
-def _write_scores(
-    table: SampleTable, folder: str, origins: Origins, first: Sequence[int] = (), suffix: str = ""
-) -> str:
-    """Write the tables, and return the sentence that says where."""
-    files, stem = get_filesystem(folder), f"{folder.rstrip('/')}/{STEM}{suffix}"
+def _columns(table: SampleTable, origins: Origins) -> dict[str, Tensor]:
     columns = {
         "score": table.scores,
         "visits": table.counts,
@@ -103,8 +107,14 @@ def _write_scores(
     }
     if table.is_relative:
         columns["ranking_score"] = table.ranking_scores
-    files.makedirs(folder, exist_ok=True)
-    with files.open(f"{stem}.csv", "wb") as file:
+    return columns
+
+
+def _write_table(
+    table: SampleTable, path: Path, origins: Origins, first: Sequence[int] = ()
+) -> None:
+    columns = _columns(table, origins)
+    with path.open("wb") as file:
         file.write(f"index,{','.join(columns)}{',path' if origins.files else ''}\n".encode())
         for part in map(Tensor.numpy, table.ranking(first=first).split(ROWS_PER_WRITE)):
             lines = _lines(part, *(x.numpy().take(part) for x in columns.values()))
@@ -112,19 +122,6 @@ def _write_scores(
                 cells = (_cell(origins.files[k]) for k in origins.indices[part].tolist())
                 lines = b"".join(map(bytes.__add__, lines.splitlines(), cells))
             file.write(lines)
-    with files.open(f"{stem}.pt", "wb") as file:
-        torch.save(columns, file)
-    return f" All scores: {stem}.csv"
-
-
-def _send_scores(folder: str, stem: str, tracker: Tracker) -> None:
-    """Hand the table to a tracker; of a huge one only the first rows, since the other ranks wait."""
-    if not tracker.takes_files:
-        return
-    with get_filesystem(folder).open(f"{folder.rstrip('/')}/{stem}.csv", "rb") as file:
-        content = file.read(MAX_UPLOAD) + file.readline()
-        is_whole = not file.read(1)
-    tracker.add_file(f"{stem}.csv" if is_whole else f"{stem}_first_rows.csv", content)
 
 
 def _lines(*columns: NDArray[Any]) -> bytes:

@@ -100,10 +100,14 @@ def resolve_checkpoint_path(
     return path
 
 
+def has_weights_only_argument(trainer: Trainer | None = None) -> bool:
+    """Return whether a Trainer takes ``weights_only``, as from Lightning 2.6 on."""
+    return "weights_only" in signature(matching(trainer, Trainer).fit).parameters
+
+
 def default_weights_only(trainer: Trainer | None) -> bool | None:
     """Return what a Trainer means by passing no ``weights_only``: before Lightning 2.6, ``False``."""
-    arguments = signature(matching(trainer, Trainer).fit).parameters
-    return None if "weights_only" in arguments else False
+    return None if has_weights_only_argument(trainer) else False
 
 
 def read_checkpoint(

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-import lightning
 from lightning.pytorch import Callback, Trainer
 from lightning.pytorch.cli import LightningArgumentParser, LightningCLI, _global_add_class_path
-from packaging.version import Version
 
-from lightning_sgd._lightning.patches import Patches, require
+from lightning_sgd._lightning.patches import require
 
 if TYPE_CHECKING:
     Base = LightningCLI
@@ -54,7 +52,7 @@ class OptimizerHookMixin(Base):
 
 
 class HookedCLI(LightningCLI):
-    """A LightningCLI with five more hooks to override, listed in the order in which they run."""
+    """A LightningCLI with six more hooks to override, listed in the order in which they run."""
 
     def _build_parser(self, klass: type, subcommand: str, **kwargs: Any) -> LightningArgumentParser:
         """Create the parser of a subcommand."""
@@ -62,18 +60,7 @@ class HookedCLI(LightningCLI):
 
     def _read_checkpoint(self) -> None:
         """Merge the hyperparameters in ``ckpt_path`` into the config."""
-
-        def parse(original: Any, settings: dict[str, Any], *args: Any) -> Any:
-            # Before Lightning 2.6, the class of the model would count as a hyperparameter.
-            for each in settings.values():
-                if path := each["model"].pop("_class_path", None):
-                    each["model"] = {"class_path": path, "dict_kwargs": each["model"]}
-            return original(settings, *args)
-
-        with Patches() as patches:
-            if Version(lightning.__version__) < Version("2.6"):
-                patches.wrap(self.parser, "parse_object", parse)
-            super()._parse_ckpt_path()
+        super()._parse_ckpt_path()
 
     def _apply_seed(self) -> None:
         """Call ``seed_everything``."""
@@ -86,6 +73,10 @@ class HookedCLI(LightningCLI):
     def _execute(self, subcommand: str) -> None:
         """Call the trainer's method of this name."""
         super()._run_subcommand(subcommand)
+
+    def _arguments_of(self, subcommand: str) -> dict[str, Any]:
+        """Return the arguments of that call."""
+        return super()._prepare_subcommand_kwargs(subcommand)
 
     def _prepare_subcommand_parser(
         self, klass: type, subcommand: str, **kwargs: Any
@@ -104,6 +95,9 @@ class HookedCLI(LightningCLI):
     def _run_subcommand(self, subcommand: str) -> None:
         self._execute(subcommand)
 
+    def _prepare_subcommand_kwargs(self, subcommand: str) -> dict[str, Any]:
+        return self._arguments_of(subcommand)
+
 
 # An override of a method that Lightning has renamed would silently never run.
 for _name in (
@@ -113,5 +107,6 @@ for _name in (
     "_set_seed",
     "_instantiate_trainer",
     "_run_subcommand",
+    "_prepare_subcommand_kwargs",
 ):
     require(LightningCLI, _name)

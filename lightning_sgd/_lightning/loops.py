@@ -128,6 +128,12 @@ def num_stepped_batches(trainer: Trainer) -> int:
     return int(require(trainer.fit_loop.epoch_loop, "_batches_that_stepped"))
 
 
+def saved_num_stepped_batches(checkpoint: dict[str, Any]) -> int:
+    """Return the loggers' step that a checkpoint restores; 0 if it has none."""
+    state = checkpoint.get("loops", {}).get("fit_loop", {}).get("epoch_loop.state_dict", {})
+    return int(state.get("_batches_that_stepped", 0))
+
+
 def is_accumulating(trainer: Trainer) -> bool:
     """Return whether the current batch only accumulates gradients."""
     return bool(require(trainer.fit_loop.epoch_loop, "_should_accumulate")())

@@ -1,9 +1,12 @@
-"""The folder of a run under each kind of logger, and writing to it."""
+"""The folder of a run under each kind of logger, and the files in it."""
 
 from __future__ import annotations
 
 import os
-from pathlib import Path
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path, PurePosixPath
+from tempfile import TemporaryDirectory
 
 from lightning.fabric.utilities.cloud_io import get_filesystem
 from lightning.pytorch import Trainer
@@ -49,18 +52,50 @@ def findings_folders(trainer: Trainer) -> list[str]:
     return [folder for folder in folders if folder and not is_remote(folder)]
 
 
-def save_file(folder: str, name: str, content: bytes) -> str:
-    """Write a file atomically, creating its directory if needed, and return its path."""
+@contextmanager
+def new_file(folder: str, name: str) -> Iterator[Path]:
+    """Yield a temporary local path, which becomes the file if the block succeeds. The folder is created if needed."""
     if is_remote(folder):
-        files, path = get_filesystem(folder), f"{folder.rstrip('/')}/{name}"
-        files.makedirs(folder, exist_ok=True)
-        files.pipe_file(path, content)
-        return path
-    local = Path(folder)
-    local.mkdir(parents=True, exist_ok=True)
-    with atomic_path(local / name) as part:
+        with TemporaryDirectory() as scratch:
+            part = Path(scratch, name)
+            yield part
+            files = get_filesystem(folder)
+            files.makedirs(folder, exist_ok=True)
+            files.put_file(str(part), path_of(folder, name))
+    else:
+        file = Path(path_of(folder, name))
+        file.parent.mkdir(parents=True, exist_ok=True)
+        with atomic_path(file) as part:
+            yield part
+
+
+def save_file(folder: str, name: str, content: bytes) -> str:
+    """Write a file atomically, in place of an existing one, and return its path."""
+    with new_file(folder, name) as part:
         part.write_bytes(content)
-    return str(local / name)
+    return path_of(folder, name)
+
+
+def read_file(folder: str, name: str) -> bytes:
+    """Return the content of a file."""
+    content: bytes = get_filesystem(folder).cat_file(path_of(folder, name))
+    return content
+
+
+def file_names(folder: str) -> set[str]:
+    """Return the names of the files in a folder, which need not exist."""
+    if not is_remote(folder):
+        return {file.name for file in Path(folder).expanduser().glob("*") if file.is_file()}
+    files = get_filesystem(folder)
+    entries = files.ls(folder, detail=True) if files.isdir(folder) else []
+    return {PurePosixPath(entry["name"]).name for entry in entries if entry["type"] == "file"}
+
+
+def path_of(folder: str, name: str) -> str:
+    """Join a name to a URL, or to a folder whose ``~`` is expanded as the loggers do."""
+    if is_remote(folder):
+        return f"{folder.rstrip('/')}/{name}"
+    return str(Path(folder).expanduser() / name)
 
 
 def is_remote(folder: str) -> bool:

@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict
 from datetime import datetime, timezone
-from functools import cache
+from functools import cache, partial
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any, Literal
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 from lightning.pytorch import Trainer
@@ -25,6 +25,7 @@ from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd._lightning.loops import is_accumulating, num_stepped_batches
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._run._message import advice_lines, closing_lines, is_verbose, start_line
+from lightning_sgd._run.earlier_results import all_earlier_results, disown_results, save_result
 from lightning_sgd._run.finding import (
     Finding,
     by_severity,
@@ -33,12 +34,19 @@ from lightning_sgd._run.finding import (
     sentences,
     with_verdicts,
 )
-from lightning_sgd._run.folders import findings_folders, is_remote, save_file
+from lightning_sgd._run.folders import (
+    file_names,
+    findings_folders,
+    is_remote,
+    path_of,
+    read_file,
+)
 from lightning_sgd._run.instances import Instance
 from lightning_sgd._run.mlflow_keys import log_to_mlflow
-from lightning_sgd._run.rank_findings import rank_files
+from lightning_sgd._run.shared_scores import send_scores
 from lightning_sgd._run.trackers import Tracker, tracker_of
-from lightning_sgd._system.commands import FINDINGS
+from lightning_sgd._system.masking import mask_urls
+from lightning_sgd._system.run_files import FINDINGS, SCORES
 
 PACKAGES = "lightning-sgd", "lightning", "torch", "torchmetrics", "numpy"
 
@@ -46,6 +54,7 @@ PACKAGES = "lightning-sgd", "lightning", "torch", "torchmetrics", "numpy"
 # `spawn`.
 _RECORDS: WeakKeyDictionary[Trainer, dict[str, Any]] = WeakKeyDictionary()
 _WARNED: WeakKeyDictionary[Trainer, set[str]] = WeakKeyDictionary()
+_ENDED: WeakSet[Trainer] = WeakSet()
 
 
 def announce_start(
@@ -73,20 +82,33 @@ def announce_start(
     _record_findings(trainer, instance, [*advice, *warnings], note="")
     _announce(trainer, instance.name, "start", text, lines)
     if is_first:
+        _upload_earlier_results(trainer)
         _upload_record(trainer, record)
+
+
+def begin_fit(trainer: Trainer) -> None:
+    """Leave the files of a ``fit`` that has ended to that one. Further calls in the new ``fit`` have no effect."""
+    if trainer in _ENDED:
+        _ENDED.remove(trainer)
+        disown_results(trainer)
+        _record(trainer)["figures"].clear()
 
 
 def _begin_run(trainer: Trainer, record: dict[str, Any]) -> None:
     """Mark the run as running, and remove what an earlier ``fit`` has said of its end."""
+    begin_fit(trainer)
     record["run"]["status"] = "running"
     for key in ("ended", "step", "error"):
         record["run"].pop(key, None)
     for messages in record["plugins"].values():
         messages.pop("end", None)
-    for folder in record_folders(trainer):
-        with suppress(OSError):  # writing there fails next, with a warning
-            for file in rank_files(Path(folder)):
-                file.unlink()
+    if trainer.is_global_zero:
+        upload(trainer, partial(_note_tracker, record))
+
+
+def _note_tracker(record: dict[str, Any], tracker: Tracker) -> None:
+    if tracker.run_name and tracker.run_name not in record.setdefault("trackers", []):
+        record["trackers"].append(tracker.run_name)
 
 
 def announce_end(
@@ -126,6 +148,7 @@ def record_outcome(trainer: Trainer, error: BaseException | None) -> None:
     record = _RECORDS.get(trainer)
     if record is None or record["run"].get("status") != "running":
         return
+    _ENDED.add(trainer)
     record["run"] |= {"status": "finished", "step": trainer.global_step, "ended": _now()}
     if error is not None:
         # Only the class: a message may quote data, and this goes to the trackers.
@@ -214,7 +237,7 @@ def reporting(trainer: Trainer, failure: str) -> Iterator[None]:
 def publish_file(trainer: Trainer, folder: str, name: str, content: bytes) -> str:
     """Hand a file to the trackers, save it, and return its path; to be called on rank 0."""
     upload(trainer, lambda tracker: tracker.add_file(name, content))
-    return save_file(folder, name, content)
+    return save_result(trainer, folder, name, content)
 
 
 def upload(trainer: Trainer, send: Callable[[Tracker], None]) -> None:
@@ -296,7 +319,7 @@ def record_folders(trainer: Trainer) -> list[str]:
 def _write(trainer: Trainer, record: dict[str, Any]) -> None:
     for folder in record_folders(trainer):
         with reporting(trainer, f"{FINDINGS} cannot be written to {folder}"):
-            save_file(folder, FINDINGS, _encoded(record))
+            save_result(trainer, folder, FINDINGS, _encoded(record))
 
 
 def _upload_record(trainer: Trainer, record: dict[str, Any]) -> None:
@@ -313,8 +336,29 @@ def _upload_record(trainer: Trainer, record: dict[str, Any]) -> None:
     upload(trainer, lambda tracker: tracker.add_file(FINDINGS, _encoded(record)))
 
 
+def _upload_earlier_results(trainer: Trainer) -> None:
+    """Give a tracker the findings and scores of an earlier ``fit`` in its run again, under names of their own."""
+    for earlier in all_earlier_results(trainer):
+        upload(trainer, partial(_send_earlier_results, earlier.target))
+
+
+def _send_earlier_results(folder: str, tracker: Tracker) -> None:
+    names = file_names(folder)
+    if not tracker.run_name or FINDINGS not in names:
+        return
+    findings = read_file(folder, FINDINGS)
+    # The folder of a CSV logger may have held another run of the tracker.
+    if tracker.run_name not in json.loads(findings).get("trackers", ()):
+        return
+    prefix = Path(folder).name
+    tracker.add_file(f"{prefix}_{FINDINGS}", findings)
+    for name in filter(SCORES.fullmatch, names):
+        send_scores(path_of(folder, name), f"{prefix}_{Path(name).stem}", tracker)
+
+
 def _encoded(record: Mapping[str, Any]) -> bytes:
-    return (json.dumps(record, indent=1, ensure_ascii=False) + "\n").encode()
+    # The URL of a folder may hold a password.
+    return mask_urls(json.dumps(record, indent=1, ensure_ascii=False) + "\n").encode()
 
 
 def _now() -> str:

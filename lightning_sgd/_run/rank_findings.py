@@ -9,8 +9,8 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 from lightning_sgd._run.finding import Finding
-from lightning_sgd._system.commands import RANK_FINDINGS
-from lightning_sgd._system.files import atomic_path
+from lightning_sgd._system.files import write_text
+from lightning_sgd._system.run_files import RANK_FINDINGS
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -25,8 +25,7 @@ def leave_findings(folder: Path, rank: int, findings: Mapping[str, Sequence[Find
     """Write the file of a rank, with its findings by plug-in as in ``findings.json``."""
     record = {"findings": {name: list(map(asdict, each)) for name, each in findings.items()}}
     folder.mkdir(parents=True, exist_ok=True)  # another node may have a disk of its own
-    with atomic_path(folder / RANK_FINDINGS.format(rank=rank)) as part:
-        part.write_text(json.dumps(record, indent=1) + "\n", encoding="utf-8")
+    write_text(folder / RANK_FINDINGS.format(rank=rank), json.dumps(record, indent=1) + "\n")
 
 
 def left_findings(folder: Path, name: str) -> list[Finding]:

@@ -23,6 +23,7 @@ from lightning_sgd._run.instances import Instance, numbered_key
 from lightning_sgd._run.log import (
     announce_end,
     announce_start,
+    begin_fit,
     keep_metrics,
     record_folders,
     record_outcome,
@@ -95,6 +96,7 @@ class Reporter:
 
     def _clear_findings(self, trainer: Trainer) -> None:
         """Forget the last run, when a ``fit`` begins."""
+        begin_fit(trainer)
         self._finding_store.write(trainer, ())
         self._own_keys = None
         self._is_running = False

@@ -14,7 +14,7 @@ from lightning.pytorch.loggers import Logger, MLFlowLogger, TensorBoardLogger, W
 
 from lightning_sgd._lightning.modules import prefixed_key
 from lightning_sgd._lightning.namespaces import is_instance
-from lightning_sgd._run.folders import save_file
+from lightning_sgd._run.folders import FILE_LOGGERS, save_file
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -43,6 +43,12 @@ class Tracker:
     def __init__(self, logger: Any, step: int) -> None:
         self.logger = logger
         self.step = step
+
+    @property
+    def run_name(self) -> str:
+        """The tracker's run, which several fits may share; empty unless a later file replaces an earlier one there."""
+        is_stored = self.takes_files and not is_instance(self.logger, FILE_LOGGERS)
+        return str(self.logger.version) if is_stored else ""
 
     def add_summary(self, summary: Summary) -> None:
         """Show the findings so far, in place of earlier ones."""

@@ -11,6 +11,8 @@ from uuid import uuid4
 
 import torch
 
+from lightning_sgd._system.files import atomic_path
+
 
 class WorkerResults:
     """The results of a callback whose training ran in another process, as after ``fork`` in a notebook.
@@ -33,7 +35,9 @@ class WorkerResults:
     def leave(self, state: dict[str, Any]) -> None:
         """Write the results, if this is not the process of the constructor."""
         if self.is_in_worker:
-            torch.save(state, self._file)
+            with atomic_path(self._file) as part:
+                part.touch(mode=0o600)  # other users can list the temporary folder
+                torch.save(state, part)
 
     def take(self) -> dict[str, Any] | None:
         """Read the results, once; ``None`` if there are none."""

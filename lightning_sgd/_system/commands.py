@@ -1,12 +1,6 @@
 """The ``lightning-sgd`` subcommands, defined here so that some can run without importing torch."""
 
 PROG = "lightning-sgd"
-FINDINGS = "findings.json"
-"""File in which a run stores its plug-in messages for ``report``."""
-RANK_FINDINGS = "findings_rank_{rank}.json"
-"""What a rank other than 0 has found alone when the run failed."""
-HARD_SAMPLES = "hard_samples{suffix}.json"
-"""The samples that HardSampleMonitor lists for the HTML report, beside the metrics of a run."""
 TRAINING_COMMANDS = {
     "fit": "train a model",
     "validate": "evaluate on the validation set",

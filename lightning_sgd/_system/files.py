@@ -44,6 +44,12 @@ def atomic_path(path: Path) -> Iterator[Path]:
             part.unlink()
 
 
+def write_text(path: Path, text: str) -> None:
+    """Write a text atomically, in UTF-8."""
+    with atomic_path(path) as part:
+        part.write_text(text, encoding="utf-8")
+
+
 def flush(path: Path) -> None:
     """Ask the system to write a file, or the entries of a folder, to disk."""
     with suppress(OSError):  # Windows and some network file systems cannot

@@ -170,7 +170,8 @@ def _add_export(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     text = "a folder saved with save_distributed_checkpoint; by default no code in it is executed"
     add("checkpoint", metavar="CHECKPOINT", help=text)
-    add("file", metavar="FILE", help="the Lightning checkpoint to write")
+    text = "the Lightning checkpoint to write, or a .safetensors file for the weights alone"
+    add("file", metavar="FILE", help=text)
     text = "omit the optimizer states, which only resuming needs"
     add("--no-optimizer", action="store_false", dest="optimizer_states", help=text)
     text = "read any object, such as a NumPy scalar; this runs the code in CHECKPOINT"

@@ -10,11 +10,12 @@ import re
 import traceback
 from typing import TYPE_CHECKING, NoReturn
 
+from lightning.fabric.plugins import TorchCheckpointIO
 from lightning.pytorch.trainer.states import TrainerFn
 from torch.multiprocessing.spawn import ProcessRaisedException
 
 from lightning_sgd._inputs.validation import InputError
-from lightning_sgd._lightning.checkpoints import resolve_checkpoint_path
+from lightning_sgd._lightning.checkpoints import read_checkpoint, resolve_checkpoint_path
 from lightning_sgd._lightning.cli import config_value
 from lightning_sgd._run.checkpoint_checks import check_checkpoint, reject, reject_weights_only
 from lightning_sgd._run.checks import about_missing_loader
@@ -30,6 +31,7 @@ SELF_EXPLANATORY = re.compile(
 )
 READING = re.compile(r'torch_io\.py", line \d+, in load_checkpoint|in _pl_migrate_checkpoint')
 UNSAFE_CLASS = re.compile(r"GLOBAL (\S+)")
+TRUST = "If you trust the file, pass '--weights_only false', which needs Lightning 2.6."
 
 
 def diagnose(error: Exception, cli: LightningCLI) -> None:
@@ -59,10 +61,17 @@ def diagnose(error: Exception, cli: LightningCLI) -> None:
 def reject_unreadable(path: str, cause: str) -> NoReturn:
     """Raise an ``InputError`` for a checkpoint that has the right format but fails to load."""
     if unsafe := UNSAFE_CLASS.search(cause):
-        remedy = "If you trust the file, allow that with `torch.serialization.add_safe_globals`."
-        reject(path, f"which holds {unsafe[1]} and cannot be loaded safely", remedy)
+        reject(path, f"which holds {unsafe[1]} and cannot be loaded safely", TRUST)
     remedy = "Check the path, or use an earlier checkpoint."
     reject(path, f"which cannot be loaded ({cause.partition('. ')[0][:200]})", remedy)
+
+
+def reject_unsafe_download(url: str) -> None:
+    """Download a checkpoint into torch's cache, from which Lightning takes it, and raise if it could run code."""
+    try:
+        read_checkpoint(TorchCheckpointIO(), url, weights_only=True)
+    except Exception as error:  # the type depends on the byte at which torch gives up
+        reject_unreadable(url, " ".join(str(error).split()))
 
 
 def _resolved_path(cli: LightningCLI) -> str:

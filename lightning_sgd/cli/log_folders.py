@@ -1,56 +1,34 @@
-"""Preserve a run's logs when it is resumed or evaluated."""
+"""Save the config of a run without replacing another, and preserve its logs when it is evaluated."""
 
 from __future__ import annotations
 
-import csv
 import locale
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
-from lightning.fabric.utilities.cloud_io import get_filesystem
-from lightning.pytorch import Callback, LightningModule, Trainer
+from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.cli import SaveConfigCallback
 from lightning.pytorch.loggers import CSVLogger, Logger
+from lightning.pytorch.utilities import rank_zero_info
 
-from lightning_sgd._lightning.loops import num_stepped_batches
 from lightning_sgd._lightning.modules import logger_prefix
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._run.checks import about_folder, default_folder
-from lightning_sgd._run.folders import save_file, tracker_folder
+from lightning_sgd._run.earlier_results import earlier_results
+from lightning_sgd._run.folders import (
+    FILE_LOGGERS,
+    file_names,
+    log_folder,
+    path_of,
+    read_file,
+    save_file,
+)
+from lightning_sgd._system.run_files import CONFIG, METRICS, NUMBERED_CONFIG, config_number
 
-METRICS = "metrics.csv"
-CONFIG = "config.yaml"
-
-
-class ContinueLog(Callback):
-    """Carry over the logged metrics when a run resumes from a checkpoint in its own log folder."""
-
-    def __init__(self, trainer: Trainer) -> None:
-        self.rows: list[tuple[CSVLogger, list[dict[str, Any]]]] = []
-        for logger in trainer.loggers:
-            if is_instance(logger, CSVLogger) and _has(logger.log_dir, METRICS):
-                path = f"{logger.log_dir}/{METRICS}"
-                encoding = locale.getpreferredencoding(False)  # as Lightning has written it
-                files = get_filesystem(path)
-                with files.open(path, "r", encoding=encoding, newline="", errors="replace") as file:
-                    self.rows.append((logger, list(csv.DictReader(file))))
-
-    def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:  # noqa: ARG002  # as Lightning calls it
-        """Replay the metrics logged before the checkpoint."""
-        num_done = num_stepped_batches(trainer)
-        rows, self.rows = self.rows, []
-        if not trainer.is_global_zero or trainer.ckpt_path is None:
-            return
-        checkpoint = Path(trainer.ckpt_path).resolve()
-        for logger, metrics in rows:
-            if not checkpoint.is_relative_to(Path(logger.log_dir).resolve()):
-                continue  # of another training
-            for row in metrics:
-                step = row.pop("step", None) or ""
-                if step.isdecimal() and int(step) < num_done:
-                    values = {key: value for key, value in row.items() if value}
-                    logger.experiment.log_metrics(values, int(step))
+HEADER = b"# lightning.pytorch=="
+"""How LightningCLI begins a config that it saves."""
 
 
 def log_beside_training(trainer: Trainer, command: str) -> None:
@@ -60,7 +38,7 @@ def log_beside_training(trainer: Trainer, command: str) -> None:
     """
 
     def beside(logger: Logger) -> Logger:
-        if not is_instance(logger, CSVLogger) or not _has(logger.log_dir, METRICS):
+        if not is_instance(logger, CSVLogger) or METRICS not in file_names(logger.log_dir):
             return logger
         return CSVLogger(logger.log_dir, name=command, prefix=logger_prefix(logger))
 
@@ -73,33 +51,45 @@ def log_beside_training(trainer: Trainer, command: str) -> None:
 
 
 class SaveSettings(SaveConfigCallback):
-    """Save the config in the log folder. Only ``fit`` overwrites an existing one.
+    """Save the config in the run's folder. ``fit`` moves an earlier run's away, and other commands leave it there.
 
-    Without a logger, the log folder may be the working directory, whose ``config.yaml`` is usually the user's. The
-    config then goes to ``lightning_logs``.
+    Args:
+        inputs: The config files of this command, which stay as they are.
     """
 
-    def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
-        """Save the config."""
-        if trainer.logger is None and trainer.default_root_dir == str(Path.cwd()):
-            self.config_filename = f"lightning_logs/{CONFIG}"
-        # Lightning fails for a logger without a `save_dir`, such as MLflow with a database.
-        self.save_to_log_dir = trainer.log_dir is not None
-        if stage != "fit" and not self.already_saved:
-            folder = trainer.log_dir or ""  # on every rank, because it is broadcast
-            names = {CONFIG, self.config_filename}
-            is_there = trainer.is_global_zero and any(_has(folder, name) for name in names)
-            if trainer.strategy.broadcast(is_there):
-                return
-        if trainer.is_global_zero:
-            Path(self.config_filename).parent.mkdir(exist_ok=True)
-        super().setup(trainer, pl_module, stage)
+    def __init__(self, *args: Any, inputs: Collection[Path], **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.inputs = inputs
 
-    def save_config(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:  # noqa: ARG002  # as Lightning calls it
-        """Keep the config of a tracker's run in its own folder, since the next run replaces that in ``save_dir``."""
-        folder = tracker_folder(trainer)
-        if folder and (stage == "fit" or not _has(folder, CONFIG)):
-            save_file(folder, CONFIG, self.parser.dump(self.config, skip_none=False).encode())
+    def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:  # noqa: ARG002  # as Lightning calls it
+        """Save the config."""
+        folder = log_folder(trainer)
+        if self.already_saved or not trainer.is_global_zero:
+            return
+        self.already_saved = True
+        if not is_instance(trainer.logger, FILE_LOGGERS) and Path(folder).resolve() == Path.cwd():
+            folder = "lightning_logs"  # the working directory is the user's
+        existing = {x: k for x in file_names(folder) if (k := config_number(x)) is not None}
+        if existing and stage != "fit":
+            return
+        text = self.parser.dump(self.config, skip_none=False)
+        content = text.encode(locale.getpreferredencoding(False))  # as the parser reads it
+        reserved = [name for name in existing if self._belongs_to_user(folder, name)]
+        earlier = earlier_results(trainer, folder)
+        earlier.keep(existing.keys() - reserved)
+        if not reserved:
+            save_file(folder, CONFIG, content)
+            return
+        last = max(reserved, key=existing.__getitem__)
+        if earlier.target:  # it may be that of the earlier run
+            save_file(earlier.target, last, read_file(folder, last))
+        if read_file(folder, last) != content:
+            path = save_file(folder, NUMBERED_CONFIG.format(number=existing[last] + 1), content)
+            rank_zero_info(f"Left {path_of(folder, last)} as it is, and saved the config as {path}")
+
+    def _belongs_to_user(self, folder: str, name: str) -> bool:
+        is_input = Path(folder, name).resolve() in self.inputs
+        return is_input or not read_file(folder, name).startswith(HEADER)
 
 
 def about_config_folder(trainer: Trainer, command: str) -> str:
@@ -107,10 +97,6 @@ def about_config_folder(trainer: Trainer, command: str) -> str:
     if not trainer.is_global_zero or getattr(trainer, "fast_dev_run", False):
         return ""
     folder = default_folder(trainer)
-    if folder is None or (command != "fit" and _has(folder, CONFIG)):
+    if folder is None or (command != "fit" and CONFIG in file_names(folder)):
         return ""
     return about_folder("save_dir" if trainer.loggers else "default_root_dir", folder)
-
-
-def _has(folder: str, name: str) -> bool:
-    return bool(get_filesystem(folder).isfile(f"{folder or '.'}/{name}"))

@@ -18,6 +18,7 @@ from lightning_sgd._claims.record import result_file
 from lightning_sgd._claims.tables import claims_table, quick_table
 from lightning_sgd._inputs.validation import InputError
 from lightning_sgd._system.commands import PROG
+from lightning_sgd._system.files import write_text
 from lightning_sgd._system.terminal import console
 from lightning_sgd.cli.errors import UsageError
 from lightning_sgd.cli.jobs import QUICK_SECONDS, Job, Outcome, run_jobs
@@ -71,8 +72,8 @@ def reproduce(
         raise SystemExit(130) from None
     table = quick_table(scripts, folder) if quick else claims_table(claims, folder)
     console().print(table.for_terminal())
-    (folder / "claims.md").write_text(table.as_markdown(), encoding="utf-8")
-    (folder / "claims.html").write_text(table.as_html(), encoding="utf-8")
+    write_text(folder / "claims.md", table.as_markdown())
+    write_text(folder / "claims.html", table.as_html())
     sys.stdout.write(f"Written to {folder}: claims.md, claims.html and the scripts' results\n")
     if failed:
         sys.stderr.write(f"{PROG}: failed: {', '.join(failed)}\n")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import locale
+import os
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -85,6 +86,12 @@ def peek_settings(words: Sequence[str], command: str) -> list[Setting]:
         return read_settings(words, command)
     except UsageError:
         return []
+
+
+def config_files(words: Sequence[str]) -> list[Path]:
+    """Return the config files on a command line, with links resolved."""
+    values = (value for name, value in _options(words) if name in {"-c", "--config"})
+    return [Path(value).resolve() for value in values if os.path.isfile(value)]  # noqa: PTH113  # Path.is_file may raise
 
 
 def check_configs(words: Sequence[str]) -> None:

@@ -7,6 +7,7 @@ import shutil
 import sys
 from collections.abc import Sequence
 from contextlib import closing
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,9 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from lightning_sgd._inputs.validation import InputError
+from lightning_sgd._run.earlier_results import new_numbered_folder, numbered_folders
 from lightning_sgd._system.commands import PROG
+from lightning_sgd._system.files import write_text
 from lightning_sgd._system.terminal import console, printable
 from lightning_sgd.cli.errors import UsageError, did_you_mean
 from lightning_sgd.cli.jobs import Job, run_jobs
@@ -24,7 +27,8 @@ from lightning_sgd.study import summary
 from lightning_sgd.study.configs import parse
 from lightning_sgd.study.design import Study, built_in, read_study
 from lightning_sgd.study.idx import find_files
-from lightning_sgd.study.runs import CONFIG, TASK, Run, progress_of
+from lightning_sgd.study.inputs import Changes
+from lightning_sgd.study.runs import CONFIG, RESULT, TASK, Run, progress_of
 
 
 def study(studies: Sequence[str], data: Path | None, output: Path, jobs: int) -> None:
@@ -43,17 +47,20 @@ def study(studies: Sequence[str], data: Path | None, output: Path, jobs: int) ->
     if jobs < 1:
         raise UsageError(f"expected `--jobs` to be at least 1, got {jobs}")
     output = output.resolve()
+    changes = Changes()
     try:
         chosen = [read_study(_file(name), data) for name in studies or built_in()]
         for each in chosen:
-            _check(each, chosen, output)
+            _check(each, chosen, output, changes)
         output.mkdir(parents=True, exist_ok=True)
     except InputError as error:
         raise UsageError(str(error)) from error
     except OSError as error:
         raise UsageError(f"cannot write to '{output}' ({error.strerror}): set `--output`") from None
     try:
-        problems = [problem for each in chosen for problem in run_study(each, output, jobs)]
+        problems = [
+            problem for each in chosen for problem in run_study(each, output, jobs, changes)
+        ]
     except KeyboardInterrupt:
         sys.stderr.write(f"Stopped. Finished runs are in {output}; the same command resumes.\n")
         raise SystemExit(130) from None
@@ -70,11 +77,11 @@ def _file(name: str) -> Path:
     raise UsageError(f"'{name}' is neither a file nor a built-in study: {hint}")
 
 
-def _check(study: Study, chosen: Sequence[Study], output: Path) -> None:
+def _check(study: Study, chosen: Sequence[Study], output: Path, changes: Changes) -> None:
     """Find mistakes before hours of training: missing data, and configs that do not parse."""
     if sum(other.name == study.name for other in chosen) > 1:
         raise UsageError(f"two studies are named '{study.name}', and would share a result file")
-    progress = progress_of(study, output)
+    progress = progress_of(study, output, changes)
     first = {name: method.candidates[0] for name, method in study.methods.items()}
     left = [
         name
@@ -92,23 +99,25 @@ def _check(study: Study, chosen: Sequence[Study], output: Path) -> None:
             raise UsageError(f"method '{name}' of study '{study.name}': {error}") from error
 
 
-def run_study(study: Study, output: Path, at_a_time: int) -> list[str]:
+def run_study(study: Study, output: Path, at_a_time: int, changes: Changes) -> list[str]:
     """Finish a study, write its results to ``output``, and return what went wrong."""
     metric, best = study.validation_metric, "highest" if study.sign > 0 else "lowest"
     _say(f"{study.name}: the {best} {metric} is best (mode: {study.mode}).")
-    if kept := {run.folder: run for run in progress_of(study, output).runs if run.is_done}:
-        _say(
-            f"{study.name}: reusing {len(kept)} finished runs. After changing code or data, delete "
-            f"{output / 'runs'}."
-        )
+    runs_so_far = progress_of(study, output, changes).runs
+    if kept := {run.folder: run for run in runs_so_far if run.is_done}:
+        _say(f"{study.name}: reusing {len(kept)} finished runs.")
     if any(run.may_mix_stages for run in kept.values()):
-        _say(f"Also delete it if test_step logs {metric}: older runs then hold the test value.")
+        _say(
+            f"Delete {output / 'runs'} if test_step logs {metric}: older runs then hold the test value."
+        )
+    for change in sorted({run.change for run in runs_so_far} - {""}):
+        _say(f"{study.name}: {change} has changed, so the runs that used it are repeated.")
     try:
-        if failed := _train(study, output, at_a_time):
+        if failed := _train(study, output, at_a_time, changes):
             return [f"failed: {run.label}" for run in failed]
     except _NeverLoggedError as error:
         return [str(error)]
-    results = summary.results_of(study, progress_of(study, output))
+    results = summary.results_of(study, progress_of(study, output, changes))
     runs, stem = results["runs"], f"study_{study.name}"
     header, *rows = table = summary.table_of(study, runs)
     columns = (Column(Text(printable(title)), overflow="fold") for title in header)
@@ -121,7 +130,7 @@ def run_study(study: Study, output: Path, at_a_time: int) -> list[str]:
     console().print(shown)
     files = {f"{stem}.md": summary.as_markdown(table), f"{stem}.json": summary.as_json(results)}
     for name, text in files.items():
-        (output / name).write_text(text, encoding="utf-8")
+        write_text(output / name, text)
     _say(f"Written to {output}: {', '.join([*files, *_plot(study, runs, output / f'{stem}.svg')])}")
     return [
         f"{study.name}: {name} diverged or missed the threshold of {study.threshold:g}"
@@ -142,19 +151,20 @@ def _plot(study: Study, runs: Sequence[dict[str, Any]], file: Path) -> list[str]
     return [file.name]
 
 
-def _train(study: Study, output: Path, at_a_time: int) -> list[Run]:
+def _train(study: Study, output: Path, at_a_time: int, changes: Changes) -> list[Run]:
     """Train what is missing, in rounds, because tuning decides the later runs. Return the runs that failed."""
     failed: dict[Path, Run] = {}
     while True:
-        runs = progress_of(study, output).runs
+        runs = progress_of(study, output, changes).runs
         for run in runs:
             _check_metrics(study, run)
         left = {run.folder: run for run in runs if not run.is_done and run.folder not in failed}
         if not left:
             return list(failed.values())
-        with closing(run_jobs([_job(study, run) for run in left.values()], at_a_time)) as rounds:
+        jobs = [_job(study, run, changes.started) for run in left.values()]
+        with closing(run_jobs(jobs, at_a_time)) as rounds:
             for outcome in (outcome for outcomes in rounds for outcome in outcomes):
-                run = left[outcome.job.log.parent]
+                run = replace(left[outcome.job.log.parent], change="")
                 if run.is_done:
                     _check_metrics(study, run)
                     value = f"{study.validation_metric} {run.validation:.4g}"
@@ -180,14 +190,32 @@ def _check_metrics(study: Study, run: Run) -> None:
             raise _NeverLoggedError(f"{run.label}: '{key}' was never logged{when}: {remedy}")
 
 
-def _job(study: Study, run: Run) -> Job:
-    shutil.rmtree(run.folder, ignore_errors=True)  # what an interrupted run left
-    run.folder.mkdir(parents=True)
+def _job(study: Study, run: Run, study_started: float) -> Job:
+    _clear(run.folder)
     (run.folder / CONFIG).write_text(yaml.safe_dump(run.config), encoding="utf-8")
-    task = {"directory": str(Path.cwd()), "validation_metric": study.validation_metric}
+    task = {
+        "directory": str(Path.cwd()),
+        "validation_metric": study.validation_metric,
+        "study_started": study_started,
+    }
     (run.folder / TASK).write_text(json.dumps(task), encoding="utf-8")
     arguments = ["-m", "lightning_sgd.study.worker", str(run.folder)]
     return Job(run.label, arguments, run.folder / "log.txt")
+
+
+def _clear(folder: Path) -> None:
+    """Move a finished run to a numbered folder, and delete what an interrupted one has left."""
+    folder.mkdir(parents=True, exist_ok=True)
+    entries = set(folder.iterdir()) - set(map(Path, numbered_folders(str(folder))))
+    is_finished = (folder / RESULT).exists()
+    target = Path(new_numbered_folder(str(folder)))
+    # The result first: without it, the rest is no finished run.
+    for entry in sorted(entries, key=lambda entry: entry.name != RESULT):
+        entry.rename(target / entry.name)
+    if is_finished:
+        _say(f"Moved the results of an earlier run to {target}")
+    else:
+        shutil.rmtree(target)
 
 
 def _say(text: str) -> None:

@@ -9,7 +9,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import torch
 from lightning.fabric.plugins import TorchCheckpointIO
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.cli import LightningArgumentParser
@@ -20,9 +19,9 @@ from lightning_sgd._inputs.notation import is_number
 from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd._lightning.checkpoints import read_checkpoint
 from lightning_sgd._run.checkpoint_checks import check_checkpoint
+from lightning_sgd._run.earlier_results import new_result
 from lightning_sgd._run.folders import is_remote
 from lightning_sgd._run.manifest import is_distributed
-from lightning_sgd._system.files import atomic_path
 from lightning_sgd.cli.errors import UsageError, local
 from lightning_sgd.cli.settings import Setting
 from lightning_sgd.data import TableDataModule
@@ -54,22 +53,23 @@ def link_model_to_table(parser: LightningArgumentParser, settings: Sequence[Sett
     if _class_of("model", settings) != "GrowNet":
         given.add("loss")  # of another model it may mean something else
     checkpoint = next((s.value for s in reversed(settings) if s.path == ("ckpt_path",)), None)
+    trust = next((s.value for s in reversed(settings) if s.path == ("weights_only",)), None)
     for name in FOUND.keys() - given:
-        find = partial(_find, name, checkpoint)
+        find = partial(_find, name, checkpoint, trust is not False)
         target = f"model.init_args.{name}"
         parser.link_arguments("data", target, compute_fn=find, apply_on="instantiate")
 
 
-def _find(name: str, checkpoint: object, data: TableDataModule) -> Any:
+def _find(name: str, checkpoint: object, weights_only: bool, data: TableDataModule) -> Any:
     """Ask the checkpoint, if there is one: a new table may have other columns."""
     saved, key = {}, type(data).__qualname__
-    if checkpoint is not None and is_distributed(str(checkpoint)):
-        saved = read_entries(str(checkpoint), "hyper_parameters", key)
-    elif checkpoint is not None and Path(str(checkpoint)).is_file():
-        saved = torch.load(str(checkpoint), map_location="cpu", weights_only=True, mmap=True)
+    if checkpoint is not None and (
+        is_distributed(str(checkpoint)) or Path(str(checkpoint)).is_file()
+    ):
+        saved = read_entries(str(checkpoint), "hyper_parameters", key, weights_only=weights_only)
     elif checkpoint is not None and is_remote(str(checkpoint)):
         check_checkpoint(str(checkpoint))
-        saved = read_checkpoint(TorchCheckpointIO(), str(checkpoint), weights_only=True)
+        saved = read_checkpoint(TorchCheckpointIO(), str(checkpoint), weights_only)
     if name in (settings := saved.get("hyper_parameters", {})):
         return settings[name]
     if (state := saved.get(key)) is not None:
@@ -95,7 +95,7 @@ class PredictionFile(Callback):
     """Write the predictions for a table into a CSV file, in its own labels and units.
 
     Args:
-        path: Output file. An existing file is replaced when prediction ends.
+        path: Output file. An existing file is moved to a numbered folder when prediction ends.
     """
 
     def __init__(self, path: str, data: TableDataModule) -> None:
@@ -136,7 +136,10 @@ class PredictionFile(Callback):
                 f"{num_escaped} cells of {self.path} got a leading apostrophe, because a spreadsheet would run "
                 "them as formulas. Remove it before joining on these cells."
             )
-        with atomic_path(self.path) as part, part.open("w", newline="", encoding="utf-8") as file:
+        with (
+            new_result(trainer, str(self.path.parent), self.path.name) as part,
+            part.open("w", newline="", encoding="utf-8") as file,
+        ):
             csv.writer(file).writerows(zip(*texts, strict=True))
         num_rows = len(next(iter(columns.values())))
         rank_zero_info(f"{num_rows} predictions of `{self.data.target}` written to {self.path}")

@@ -11,13 +11,10 @@ import warnings
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any, Literal, NoReturn
 
 import lightning.pytorch.demos.boring_classes  # noqa: F401 - lets users name Lightning's demo models
 import torch
-from jsonargparse import Namespace
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint, ProgressBar
 from lightning.pytorch.cli import (
@@ -28,14 +25,14 @@ from lightning.pytorch.cli import (
     ReduceLROnPlateau,
 )
 from torch.optim import Optimizer
-from torch.utils.serialization import config as serialization
 
 from lightning_sgd._inputs.validation import InputError
+from lightning_sgd._lightning.checkpoints import has_weights_only_argument
 from lightning_sgd._lightning.cli import HookedCLI, config_value, subcommand_parser
 from lightning_sgd._lightning.launchers import launched_processes
 from lightning_sgd._lightning.namespaces import is_instance, is_overridden
 from lightning_sgd._run._message import LOGGER
-from lightning_sgd._run.checkpoint_checks import check_checkpoint, reject
+from lightning_sgd._run.checkpoint_checks import check_checkpoint, is_download
 from lightning_sgd._run.checks import about_folder, about_folders
 from lightning_sgd._run.manifest import is_distributed
 from lightning_sgd.callbacks import RandomStates, average_of
@@ -45,28 +42,34 @@ from lightning_sgd.cli.checks import (
     is_missing_checkpoint,
     is_unknown_strategy,
 )
-from lightning_sgd.cli.class_names import resolve
 from lightning_sgd.cli.console import MANY_WORKERS, quiet_console
 from lightning_sgd.cli.diagnosis import find_misspelling
 from lightning_sgd.cli.errors import UsageError
-from lightning_sgd.cli.failures import diagnose, reject_unreadable
+from lightning_sgd.cli.failures import diagnose, reject_unsafe_download
+from lightning_sgd.cli.hyperparameters import with_hyperparameters
 from lightning_sgd.cli.log_folders import (
-    ContinueLog,
     SaveSettings,
     about_config_folder,
     log_beside_training,
 )
 from lightning_sgd.cli.messages import one_line, passed_user_code, told_by_constructor
 from lightning_sgd.cli.param_groups import ParamGroupsMixin
+from lightning_sgd.cli.restarts import Restarts, guarding_logs
 from lightning_sgd.cli.scheduler_interval import (
     accept_interval,
     add_interval_argument,
     pop_interval,
 )
-from lightning_sgd.cli.settings import check_configs, peek_settings, read_settings, too_deep
+from lightning_sgd.cli.settings import (
+    check_configs,
+    config_files,
+    peek_settings,
+    read_settings,
+    too_deep,
+)
 from lightning_sgd.cli.tables import PredictionFile, about_missing_checkpoint, link_model_to_table
 from lightning_sgd.data import TableDataModule
-from lightning_sgd.strategies._checkpoints.export import read_entries, read_mean_model
+from lightning_sgd.strategies._checkpoints.export import read_mean_model
 
 
 class Parser(LightningArgumentParser):
@@ -117,8 +120,9 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
     * a model's input and output sizes are inferred from a TableDataModule, and ``predict`` writes a CSV file;
     * checkpoints include the RNG states, unless ``--save_random_states false`` is set;
     * Lightning's routine messages are hidden, unless ``--verbose`` is set;
-    * ``fit`` overwrites ``config.yaml`` in the log folder, as the CSV logger does with the metrics, so that both
-      describe the same run. Other commands preserve both and log to a subfolder;
+    * ``fit`` moves an earlier run in its log folder to a numbered subfolder, or continues its log if it resumes it.
+      Other commands leave it there, and log to a subfolder;
+    * a checkpoint runs no code and imports no module, also if it is downloaded, unless ``--weights_only false`` is set;
     * model options on the command line override the values in a checkpoint;
     * options cannot be abbreviated, and usage errors are reported in one line.
     """
@@ -135,7 +139,7 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
                 parser_class=Parser,
                 parser_kwargs={"prog": "lightning-sgd", "allow_abbrev": False},
                 save_config_callback=SaveSettings,
-                save_config_kwargs={"overwrite": True},
+                save_config_kwargs={"inputs": config_files(words)},
                 args=args,
             )
 
@@ -201,8 +205,8 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
         callbacks: list[Callback] = trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
         if self.subcommand != "fit":
             log_beside_training(trainer, str(self.subcommand))
-        elif config_value(self, "ckpt_path"):
-            callbacks.insert(0, ContinueLog(trainer))
+        else:
+            callbacks.insert(0, Restarts())
         is_there = any(isinstance(callback, RandomStates) for callback in callbacks)
         if config_value(self, "save_random_states") and not is_there:
             # The first one, so that nothing draws before the states are restored.
@@ -248,49 +252,14 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
         typed = [s.path[-1] for s in self._settings if s.path[0] == "model" and s.source is None]
         keys = [f"{prefix}.init_args.{name}" for name in typed]
         kept = {key: self.config[key] for key in keys if key in self.config}
-        path = self.config[self.config.subcommand].get("ckpt_path")
+        settings = self.config[self.config.subcommand]
+        path = settings.get("ckpt_path")
         is_file = path and os.path.isfile(path)  # noqa: PTH113  # Path.is_file may raise
         if is_file or is_missing_checkpoint(path) or (path and is_distributed(path)):
-            check_checkpoint(path)
-            chosen = self.config.clone().get(prefix)
-            try:
-                with self._as_file(path):
-                    self._parse_hyperparameters()
-            except InputError:
-                raise
-            except UsageError as error:
-                cause = one_line(str(error), [], self.config.subcommand)
-                remedy = "Use the model that it was trained with."
-                reject(path, f"whose hyperparameters do not match the model ({cause})", remedy)
-            except Exception as error:  # the type depends on the byte at which torch gives up
-                reject_unreadable(path, " ".join(str(error).split()))
-            if isinstance(chosen, Namespace) and "class_path" in chosen:
-                self.config[prefix] = _reconcile_models(path, chosen, self.config[prefix])
+            is_trusted = settings.get("weights_only") is False
+            self.config = with_hyperparameters(self.parser, self.config, is_trusted=is_trusted)
         for key, value in kept.items():
             self.config[key] = value
-
-    @contextmanager
-    def _as_file(self, path: str) -> Iterator[None]:
-        """Present the hyperparameters of a distributed checkpoint as a file, since Lightning ignores folders."""
-        if not is_distributed(path):
-            yield
-            return
-        key = f"{self.config.subcommand}.ckpt_path"
-        with TemporaryDirectory(ignore_cleanup_errors=True) as folder:
-            self.config[key] = str(Path(folder) / "hyperparameters.ckpt")
-            torch.save(read_entries(path, "hyper_parameters"), self.config[key])
-            try:
-                yield
-            finally:
-                self.config[key] = path
-
-    def _parse_hyperparameters(self) -> None:
-        try:
-            # Lightning would read every tensor here, and again when it restores them.
-            with serialization.patch({"load.mmap": True}):  # type: ignore[attr-defined]  # added at import
-                super()._read_checkpoint()
-        except RuntimeError:  # the legacy format, or a file system without mmap
-            super()._read_checkpoint()
 
     def _explain(self, message: str, words: list[str]) -> str:
         command = next((word for word in words if word in self.subcommands()), "fit")
@@ -330,7 +299,8 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
         if problem := problem or about_config_folder(self.trainer, subcommand):
             raise UsageError(problem)
         try:
-            super()._execute(subcommand)
+            with guarding_logs(self.trainer):
+                super()._execute(subcommand)
         except Exception as error:
             diagnose(error, self)
             if not isinstance(error, ValueError):
@@ -339,6 +309,21 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
             if has_begun or passed_user_code(error) or not (message := told_by_constructor(error)):
                 raise
             raise UsageError(message) from error
+
+    def _arguments_of(self, subcommand: str) -> dict[str, Any]:
+        arguments = super()._arguments_of(subcommand)
+        return arguments | self._loading(arguments.get("ckpt_path"))
+
+    def _loading(self, path: str | None) -> dict[str, Any]:
+        """Return the Trainer's arguments for a checkpoint. By default, Lightning runs the code in a download."""
+        if not has_weights_only_argument():
+            if path and is_download(path):
+                reject_unsafe_download(path)
+            return {"ckpt_path": path}
+        weights_only = config_value(self, "weights_only")
+        if weights_only is None and path and is_download(path):
+            weights_only = True
+        return {"ckpt_path": path, "weights_only": weights_only}
 
     def _hand_over(self) -> Callable[..., Any]:
         interval = pop_interval(config_value(self, "lr_scheduler", instantiated=True))
@@ -409,9 +394,9 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
         """Test if asked to; the same trainer writes into the same log."""
         if config_value(self, "test_after_fit"):
             self._keep_log("test")
-            self.trainer.test(
-                self.model, datamodule=self.datamodule, ckpt_path=self._best_checkpoint()
-            )
+            # A resumed run takes the path of its best checkpoint from the file.
+            loading = self._loading(self._best_checkpoint())
+            self.trainer.test(self.model, datamodule=self.datamodule, **loading)
 
     def _keep_log(self, command: str) -> None:
         """Log to a subfolder if the ranks are started anew, because their CSV logger would erase the training log."""
@@ -427,21 +412,6 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
         ]
         saved.sort(key=lambda callback: callback.monitor is None)
         return saved[0].best_model_path if saved else None
-
-
-def _reconcile_models(path: str, chosen: Namespace, saved: Namespace) -> Namespace:
-    """Return the model to build, because Lightning replaces the chosen class with the checkpoint's."""
-    # Classes, not paths: one class may have several import paths.
-    expected, found = resolve(chosen.class_path, ()), resolve(saved.class_path, ())
-    if not (isinstance(expected, type) and isinstance(found, type)) or issubclass(found, expected):
-        return saved
-    if not issubclass(expected, found):
-        remedy = f"Pass '--model {saved.class_path}', or a checkpoint of {expected.__name__}."
-        reject(path, f"which holds the model {saved.class_path}, not {chosen.class_path}", remedy)
-    for key, value in saved.items():
-        if key in chosen and key != "class_path":
-            chosen[key] = value
-    return chosen
 
 
 def _is_ours(datamodule: object) -> bool:

@@ -1,4 +1,4 @@
-"""Reads ``config.yaml`` in bounded time and memory, whatever it holds."""
+"""Reads ``config.yaml`` in bounded time and memory, whatever it holds, and masks its secrets."""
 
 from __future__ import annotations
 
@@ -8,35 +8,40 @@ from typing import TYPE_CHECKING
 import yaml
 
 from lightning_sgd._inputs._yaml import expanded_size
+from lightning_sgd._system.masking import mask_settings
+from lightning_sgd._system.run_files import CONFIG, NUMBERED_CONFIG, config_number
 from lightning_sgd.report.files import ReportError, read_text
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-CONFIG = "config.yaml"
 MAX_BYTES = 2**18
 """Maximum size of a config. A LightningCLI config is about 10 kB."""
 MAX_EXPANDED = 2**20
 """Maximum number of characters and values in a config after alias expansion."""
 
 
-def read_config(folder: Path, name: str = CONFIG) -> tuple[str, Mapping[str, object]]:
-    """Return a run's config as text and parsed. Both are empty if no config was saved."""
-    file = folder / name
-    try:
-        text = read_text(file, MAX_BYTES, folder)
-    except FileNotFoundError:
-        return "", {}
-    return text, parse(text, file)
+def find_config(folder: Path) -> Path:
+    """Return the path of a run's config, which need not exist."""
+    files = [folder / CONFIG, *folder.glob(NUMBERED_CONFIG.format(number="*"))]
+    return max(files, key=lambda file: config_number(file.name) or 0)
 
 
-def parse(text: str, file: Path) -> Mapping[str, object]:
-    """Parse a YAML mapping, with a limit on alias expansion."""
+def read_config(file: Path) -> tuple[str, Mapping[str, object]]:
+    """Return the settings in a file of a run, as :func:`without_secrets` does."""
     try:
-        tree = load(text, file)
+        tree = load(read_text(file, MAX_BYTES, file.parent), file)
+        return without_secrets(tree if isinstance(tree, dict) else {})
     except yaml.YAMLError as error:
         raise _damaged(file) from error
-    return tree if isinstance(tree, dict) else {}
+    except RecursionError:
+        raise ReportError(f"'{file}' is nested too deeply") from None
+
+
+def without_secrets(settings: Mapping[str, object]) -> tuple[str, Mapping[str, object]]:
+    """Mask settings, and return them as text and as data. The text is new, since a comment may hold a secret too."""
+    masked = mask_settings(settings)
+    return yaml.safe_dump(masked, sort_keys=False, allow_unicode=True) if masked else "", masked
 
 
 def load(text: str, file: Path) -> object:

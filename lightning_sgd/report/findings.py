@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from lightning_sgd._run.finding import SEVERITIES, Finding, result
 from lightning_sgd._run.rank_findings import merged, rank_files
-from lightning_sgd._system.commands import FINDINGS
+from lightning_sgd._system.run_files import FINDINGS
 from lightning_sgd._system.terminal import printable
 from lightning_sgd.report.files import ReportError, read_text, write_file
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING
 
-from lightning_sgd._system.commands import HARD_SAMPLES
+from lightning_sgd._system.run_files import HARD_SAMPLES
 from lightning_sgd._system.terminal import printable
 from lightning_sgd.report.files import read_text
 

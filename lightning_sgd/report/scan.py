@@ -8,12 +8,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from lightning_sgd._run.earlier_results import EarlierResults
+from lightning_sgd._system.run_files import METRICS
 from lightning_sgd.report.charts import as_svg
-from lightning_sgd.report.files import write_file
+from lightning_sgd.report.files import ReportError, write_file
 from lightning_sgd.report.findings import Findings, add_finding
 from lightning_sgd.report.page import Run, page
 from lightning_sgd.report.run_report import renew_page
-from lightning_sgd.report.sources import METRICS
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -73,8 +74,9 @@ def save_scan(scan: Scan, checkpoint: Path) -> list[str]:
     places = [checkpoint.parent, checkpoint.parent.parent]
     run = next((folder for folder in places if (folder / METRICS).is_file()), None)
     folder = run or checkpoint.parent
+    where = _keep_earlier_scan(folder)
     write_file(folder / TABLE, _table(scan).encode())
-    where = [f"table    {folder / TABLE}"]
+    where.append(f"table    {folder / TABLE}")
     if scan.trigger is not None:
         rows = (f"{k},{score:.4f}\n" for k, score in enumerate(scan.trigger.scores.tolist()))
         write_file(folder / TRIGGER_TABLE, "".join(["class,score\n", *rows]).encode())
@@ -96,6 +98,16 @@ def save_scan(scan: Scan, checkpoint: Path) -> list[str]:
         return [*where, "report   none: requires `pip install 'lightning-sgd[report]'`"]
     write_file(folder / PAGE, text.encode("utf-8", "replace"))
     return [*where, f"report   {folder / PAGE}"]
+
+
+def _keep_earlier_scan(folder: Path) -> list[str]:
+    """Move the files of an earlier scan, and return the line that says where, if there were any."""
+    earlier = EarlierResults(str(folder))
+    try:
+        earlier.keep([TABLE, FIGURE, PAGE, TRIGGER_TABLE, TRIGGER_FIGURE])
+    except OSError as error:
+        raise ReportError(f"'{folder}' cannot be written: {error.strerror}") from error
+    return [f"earlier  {earlier.target}"] if earlier.target else []
 
 
 def _table(scan: Scan) -> str:

@@ -12,16 +12,14 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from lightning_sgd._run.metric_keys import without_duplicates
-from lightning_sgd._system.commands import FINDINGS
+from lightning_sgd._system.run_files import EVENTS, FINDINGS, HPARAMS, METRICS
 from lightning_sgd._system.terminal import printable
-from lightning_sgd.report.config import CONFIG, MAX_BYTES, parse, read_config
+from lightning_sgd.report.config import find_config, read_config, without_secrets
 from lightning_sgd.report.csv_log import MAX_STEP, read_csv
 from lightning_sgd.report.files import ReportError, is_within, read_text
 from lightning_sgd.report.series import Series
 from lightning_sgd.report.wandb_log import read_history
 
-METRICS = "metrics.csv"
-EVENTS = "events.out.tfevents."
 LOG_FILES = {
     "csv": METRICS,
     "findings": FINDINGS,
@@ -43,6 +41,7 @@ class RunLog:
         source: The file or folder with the metrics.
         metrics: Sorted by name.
         config_file: The configuration; ``None`` if it was not stored.
+        config: Its settings, without their secrets.
     """
 
     folder: Path
@@ -159,12 +158,18 @@ def _read_csv_logger(run: Path) -> RunLog:
 def _with_config(
     folder: Path, source: Path, metrics: Mapping[str, Series], notes: list[str]
 ) -> RunLog:
+    log = RunLog(folder, source, metrics, notes=tuple(notes))
+    return _with_settings(log, find_config(folder))
+
+
+def _with_settings(log: RunLog, file: Path) -> RunLog:
     try:
-        text, config = read_config(folder)
+        text, config = read_config(file)
+    except FileNotFoundError:
+        return log
     except ReportError as error:
-        return RunLog(folder, source, metrics, notes=(*notes, f"skipped: {error}"))
-    file = folder / CONFIG if text else None
-    return RunLog(folder, source, metrics, file, text, config, tuple(notes))
+        return replace(log, notes=(*log.notes, f"skipped: {error}"))
+    return replace(log, config_file=file if text else None, config_text=text, config=config)
 
 
 def _findings_only(folder: Path, problem: str = f"has no {METRICS}") -> RunLog:
@@ -201,21 +206,8 @@ def _read_tensorboard(folder: Path) -> RunLog:
     if not series:
         return _findings_only(folder, "contains no metrics: TensorBoard stored no scalars")
     notes = ["read from TensorBoard event files"]
-    hparams = folder / "hparams.yaml"
     log = _with_config(folder, folder, dict(sorted(series.items())), notes)
-    return log if log.config_file else _with_parameters(log, hparams)
-
-
-def _with_parameters(log: RunLog, file: Path) -> RunLog:
-    """Add the hyperparameters that Lightning's loggers store where there is no configuration."""
-    try:
-        text = read_text(file, MAX_BYTES, log.folder)
-        config = parse(text, file)
-    except FileNotFoundError:
-        return log
-    except ReportError as error:
-        return replace(log, notes=(*log.notes, f"skipped: {error}"))
-    return replace(log, config_file=file, config_text=text, config=config)
+    return log if log.config_file else _with_settings(log, folder / HPARAMS)
 
 
 def _read_mlflow(folder: Path) -> RunLog:
@@ -236,12 +228,12 @@ def _read_mlflow(folder: Path) -> RunLog:
     notes = ["read from the MLflow file store"]
     if skipped:
         notes.append(f"skipped {skipped:,} lines without a valid value and step")
-    text = "".join(
-        f"{printable(file.name)}: {json.dumps(printable(_one_line(file, folder)))}\n"
+    parameters = {
+        printable(file.name): printable(_one_line(file, folder))
         for file in sorted((folder / "params").glob("*"))
-    )
+    }
     log = _with_config(folder, folder, dict(sorted(series.items())), notes)
-    return log if log.config_file else replace(log, config_text=text)
+    return log if log.config_file else replace(log, config_text=without_secrets(parameters)[0])
 
 
 def _mlflow_value(line: str) -> tuple[int, float] | None:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from matplotlib import rc_context
 from matplotlib.figure import Figure
 
+from lightning_sgd._system.files import atomic_path
 from lightning_sgd.study.design import Study
 from lightning_sgd.study.summary import Row, values
 
@@ -47,4 +48,5 @@ def plot_traffic(study: Study, runs: Sequence[Row], file: Path) -> None:
             axes.legend(fontsize=8, loc="upper center", bbox_to_anchor=(0.5, -0.2))
         for axes in panels[::width]:
             axes.set_ylabel(study.test_metric)
-        figure.savefig(file, metadata={"Date": None})
+        with atomic_path(file) as part:
+            figure.savefig(part, format="svg", metadata={"Date": None})

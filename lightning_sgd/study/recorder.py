@@ -11,6 +11,7 @@ import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
 from torch import Tensor
 
+from lightning_sgd._system.files import write_text
 from lightning_sgd.callbacks.communication_monitor.traffic_source import TrafficSource, find_source
 
 if TYPE_CHECKING:
@@ -111,7 +112,7 @@ class Recorder(Callback):
 
     def _write(self, trainer: Trainer, record: dict[str, Any]) -> None:
         if trainer.is_global_zero:
-            self.file.write_text(json.dumps(record), encoding="utf-8")
+            write_text(self.file, json.dumps(record))
 
 
 def _is_training(trainer: Trainer) -> bool:

@@ -14,8 +14,12 @@ from lightning_sgd.study.design import Study
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from lightning_sgd.study.inputs import Changes
+
 CONFIG, TASK, RESULT = "run.yaml", "task.json", "result.json"
 """Files in the folder of a run: two for the worker, and the one that marks it as finished."""
+INPUTS = "inputs.json"
+"""The state of the code and the data that a finished run has used."""
 
 
 @dataclass(frozen=True)
@@ -26,6 +30,7 @@ class Run:
         label: Study, method, settings and seed.
         settings: The values of the tuned keys.
         curve_metric: The metric to record at every validation.
+        change: The code or data that has changed since it finished; empty if none has.
     """
 
     label: str
@@ -33,11 +38,12 @@ class Run:
     config: Config
     folder: Path
     curve_metric: str
+    change: str = ""
 
     @property
     def is_done(self) -> bool:
-        """Whether the run has finished, with the curve that this study needs."""
-        if not (self.folder / RESULT).exists():
+        """Whether the run has finished, on the present code and data, with the curve that this study needs."""
+        if self.change or not (self.folder / RESULT).exists():
             return False
         task = json.loads((self.folder / TASK).read_text(encoding="utf-8"))
         return bool(task["validation_metric"] == self.curve_metric)
@@ -94,7 +100,7 @@ class Progress:
         return [run for runs in (*self.trials.values(), *self.finals.values()) for run in runs]
 
 
-def progress_of(study: Study, output: Path) -> Progress:
+def progress_of(study: Study, output: Path, changes: Changes) -> Progress:
     """Tune each method as far as the finished runs allow. Only validation data decides."""
     progress = Progress()
     chosen: dict[str, Config] = {}
@@ -104,7 +110,10 @@ def progress_of(study: Study, output: Path) -> Progress:
         config = overridden(config, {"seed_everything": seed})
         label = ", ".join(filter(None, [name, describe(settings), f"seed {seed}"]))
         folder = output / "runs" / run_name(config)
-        return Run(f"{study.name}: {label}", settings, config, folder, study.validation_metric)
+        change = _find_change(folder, config, changes)
+        return Run(
+            f"{study.name}: {label}", settings, config, folder, study.validation_metric, change
+        )
 
     def score(trial: Run) -> float:
         value = trial.validation
@@ -118,6 +127,17 @@ def progress_of(study: Study, output: Path) -> Progress:
             chosen[name] = max(trials, key=score).settings
             progress.finals[name] = [run(name, chosen[name], i) for i in range(study.num_seeds)]
     return progress
+
+
+def _find_change(folder: Path, config: Config, changes: Changes) -> str:
+    if not (folder / RESULT).exists():
+        return ""
+    if not (folder / INPUTS).exists():
+        return changes.since_time((folder / RESULT).stat().st_mtime, config, folder.parents[1])
+    # A file that keeps changing must not make one command train forever.
+    if json.loads((folder / TASK).read_bytes())["study_started"] == changes.started:
+        return ""
+    return changes.since_record(json.loads((folder / INPUTS).read_bytes()))
 
 
 def run_name(config: Config) -> str:

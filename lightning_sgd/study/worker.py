@@ -11,21 +11,26 @@ from pathlib import Path
 from typing import Any
 
 import torch
+import yaml
 from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 
+from lightning_sgd._lightning.cli import subcommand_parser
 from lightning_sgd._lightning.namespaces import is_instance, is_overridden
+from lightning_sgd._system.files import write_text
 from lightning_sgd.cli.errors import UsageError
 from lightning_sgd.cli.training import CommandLine
+from lightning_sgd.study.inputs import UsedFiles
 from lightning_sgd.study.recorder import Recorder
-from lightning_sgd.study.runs import CONFIG, RESULT, TASK
+from lightning_sgd.study.runs import CONFIG, INPUTS, RESULT, TASK
 
 
 class Worker(CommandLine):
     """``fit`` with a :class:`Recorder`, followed by an evaluation of the final weights."""
 
-    def __init__(self, folder: Path, validation_metric: str) -> None:
+    def __init__(self, folder: Path, validation_metric: str, study_started: float) -> None:
         self.folder = folder
+        self.used_files = UsedFiles(folder, study_started)
         self.recorder = Recorder(folder / "unfinished.json", validation_metric)
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "LightningCLI's args parameter")
@@ -72,6 +77,8 @@ class Worker(CommandLine):
         self._keep_log("test")
         trainer.test(self.model, **arguments)
         if trainer.is_global_zero:
+            config = yaml.safe_load(subcommand_parser(self, "fit").dump(self.config.fit))
+            write_text(self.folder / INPUTS, json.dumps(self.used_files.describe(config), indent=1))
             self.recorder.file.replace(self.folder / RESULT)
 
 

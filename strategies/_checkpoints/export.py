@@ -25,6 +25,11 @@ from lightning_sgd.strategies._checkpoints.edits import with_edits
 from lightning_sgd.strategies._checkpoints.files import load_verified
 from lightning_sgd.strategies._checkpoints.folders import FolderReader
 from lightning_sgd.strategies._checkpoints.placement import in_memory
+from lightning_sgd.strategies._checkpoints.safetensors_file import (
+    SUFFIX,
+    expect_safetensors,
+    write_safetensors,
+)
 
 
 def export_checkpoint(
@@ -41,7 +46,8 @@ def export_checkpoint(
 
     Args:
         checkpoint: A folder saved with ``save_distributed_checkpoint=True``, or a single checkpoint file.
-        file: The local file to write. An existing one is replaced atomically.
+        file: The local file to write. An existing one is replaced atomically. If its name ends in ``.safetensors``,
+            it gets only the ``state_dict``, in that format.
         optimizer_states: Include the mean of the optimizer states, which resuming needs. State that is not known to
             be linear is that of rank 0.
         weights_only: As in ``torch.load``: false reads any object, and so runs the code of the checkpoint.
@@ -63,11 +69,17 @@ def export_checkpoint(
     is_new = not target.is_dir() and target.resolve() != Path(checkpoint).expanduser().resolve()
     remedy = "Choose another name, such as model.ckpt."
     expect(is_new, "file", "neither a folder nor the checkpoint itself", str(file), remedy)
-    without = () if optimizer_states else ["optimizer_states"]
+    is_safetensors = target.suffix.lower() == SUFFIX
+    if is_safetensors:
+        expect_safetensors()
+    without = ["optimizer_states"] if is_safetensors or not optimizer_states else []
     content = read_mean_model(checkpoint, without=without, weights_only=weights_only)
     target.parent.mkdir(parents=True, exist_ok=True)
-    with atomic_path(target) as part, part.open("wb") as stream:
-        torch.save(content, stream)
+    if is_safetensors:
+        write_safetensors(content["state_dict"], target)
+    else:
+        with atomic_path(target) as part, part.open("wb") as stream:
+            torch.save(content, stream)
 
 
 def read_mean_model(
@@ -90,8 +102,15 @@ def read_mean_model(
     return content
 
 
-def read_entries(path: str | Path, *keys: str) -> dict[str, Any]:
-    """Return some top-level entries of a distributed checkpoint, such as its hyperparameters."""
-    saved = FolderReader(Path(path).expanduser()).checkpoint(only=())
-    content: dict[str, Any] = in_memory({key: saved[key] for key in keys if key in saved})
-    return content
+def read_entries(path: str | Path, *keys: str, weights_only: bool = True) -> dict[str, Any]:
+    """Return some top-level entries of a local checkpoint, such as its hyperparameters, and read no other tensors."""
+    local = Path(path).expanduser()
+    if is_distributed(path):
+        saved = FolderReader(local, weights_only).checkpoint(only=())
+        content: dict[str, Any] = in_memory({key: saved[key] for key in keys if key in saved})
+        return content
+    try:
+        saved = torch.load(local, map_location="cpu", weights_only=weights_only, mmap=True)
+    except RuntimeError:  # the legacy format, or a file system without mmap
+        saved = torch.load(local, map_location="cpu", weights_only=weights_only)
+    return {key: saved[key] for key in keys if key in saved}

@@ -539,7 +539,7 @@ def test_the_table_is_written_as_python_formats_and_sorts_it(tmp_path, scale):
     sums[: len(edges)], counts[: len(edges)] = edges, 1
     labels, predictions = (integers(-1, 1001).where(counts > 0, -1) for _ in range(2))
     table = SampleTable(sums * (counts > 0), counts, labels, predictions)
-    outputs._write_scores(table, str(tmp_path), origins_of(None, torch.arange(size)))
+    outputs._write_table(table, tmp_path / "hard_samples.csv", origins_of(None, torch.arange(size)))
     rows = zip(*(x.tolist() for x in (table.scores, counts, labels, predictions)), strict=True)
     ranked = sorted(enumerate(rows), key=lambda x: -x[1][0] if x[1][1] else math.inf)
     expected = [

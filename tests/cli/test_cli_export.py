@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
 from lightning_sgd import DigitsClassifier
 
@@ -36,3 +37,25 @@ def test_a_folder_resumes_with_its_hyperparameters_and_is_exported(command, comp
     assert "does not exist" in complaint("export", "no.ckpt", "model.ckpt")
     next(Path(SECOND).glob("*/*/*.distcp")).unlink()
     assert "distcp is missing" in complaint("validate", *RUN, "--ckpt_path", SECOND)
+
+
+def save(state_dict):
+    torch.save({"pytorch-lightning_version": "2.6.0", "state_dict": state_dict}, "a.ckpt")
+
+
+def test_a_safetensors_name_gets_that_format_with_every_name(command):
+    tied = torch.arange(6.0).view(2, 3)
+    weights = {"a": tied, "b": tied, "transposed": tied.T, "count": torch.tensor(3)}
+    weights["half"] = torch.ones(2, dtype=torch.bfloat16)
+    save(weights)
+    command("export", "a.ckpt", "model.safetensors")
+    torch.testing.assert_close(load_file("model.safetensors"), weights, rtol=0, atol=0)
+    assert Path("model.safetensors").stat().st_mode == Path("a.ckpt").stat().st_mode
+
+
+@pytest.mark.parametrize("value", [{"scale": 2}, torch.ones(2, dtype=torch.complex128)])
+def test_safetensors_drops_nothing_silently(complaint, value):
+    save({"weight": torch.ones(2), "other": value})
+    Path("model.safetensors").write_text("the earlier one")
+    assert "such as model.ckpt" in complaint("export", "a.ckpt", "model.safetensors")
+    assert Path("model.safetensors").read_text() == "the earlier one"

@@ -117,6 +117,61 @@ def test_validation_data_tunes_and_finished_runs_are_kept(command, write, capsys
     assert results()["runs"][1]["test"] == 2.0625
 
 
+READER = """
+import os
+from pathlib import Path
+
+import study_helper
+from study_parabola import Parabola
+
+class Reader(Parabola):
+    def __init__(self, folder: str = "data"):
+        super().__init__()
+        self.folder = folder
+
+    def test_step(self, batch):
+        with open("notes.txt", "a+") as notes:  # changes with each run, and is no input
+            notes.write(".")
+        unseen = sum(entry.stat().st_size for entry in os.scandir(self.folder))
+        error = study_helper.VALUE + int(Path("value.txt").read_text()) + unseen
+        self.log("test/error", float(error), batch_size=1)
+"""
+
+
+@pytest.mark.ranks
+def test_runs_are_repeated_when_their_code_or_data_have_changed(command, write, capsys):
+    def study(**files):
+        for name, text in files.items():
+            Path(name).write_text(text)
+        for name in ("study_reader", "study_helper"):
+            sys.modules.pop(name, None)
+        importlib.invalidate_caches()
+        capsys.readouterr()
+        command("study", "mine.yaml")
+        return results()["runs"][0]["test"], capsys.readouterr().out
+
+    write({"SGD": {"overrides": {"model": "study_reader.Reader"}}})
+    Path("data").mkdir()
+    files = {"study_reader.py": READER, "study_helper.py": "VALUE = 1", "value.txt": "10"}
+    assert study(**files)[0] == 11
+    assert "reusing 1" in study(**files, **{"unused.py": ""})[1], "the same content"
+    edits = [
+        ("study_helper.py", "VALUE = 2.0", "study_helper.py", 12),
+        ("value.txt", "20", "value.txt", 22),
+        ("data/new", "x" * 100, "data", 122),
+    ]
+    for name, text, named, expected in edits:
+        error, printed = study(**{name: text})
+        assert error == expected
+        assert f"mine: {named} has changed" in printed
+    (run,) = Path("runs/study/runs").iterdir()
+    assert json.loads((run / "earlier_1/result.json").read_text())["metrics"]["test/error"] == 11
+
+    (run / "inputs.json").unlink()  # as in a run of 0.7.0
+    assert "reusing 1" in study()[1]
+    assert study(**{"study_reader.py": READER.replace("(error)", "(-error)")})[0] == -122
+
+
 @pytest.mark.ranks
 def test_failures_and_missed_thresholds_end_with_status_1(command, write, capsys):
     methods = {"Broken": {"overrides": {"model.fails": True}}, "Good": None}

@@ -7,6 +7,7 @@ import csv
 import numpy as np
 import pytest
 import torch
+from lightning.pytorch import Trainer
 from sklearn.datasets import load_iris
 
 from lightning_sgd import GrowNet, TableDataModule
@@ -101,8 +102,10 @@ def test_text_is_never_written_as_a_formula(tmp_path):
     data = TableDataModule({**columns, "target": ["=a", "b"] * 4}, ignore=["=id", "key"])
     writer = PredictionFile(str(tmp_path / "out.csv"), data)
     writer.outputs = [-torch.ones(8)]
+    (tmp_path / "out.csv").write_text("of another table")
     with pytest.warns(UserWarning, match="14 cells .* formulas"):
-        writer.on_predict_end(None, None)
+        writer.on_predict_end(Trainer(accelerator="cpu", logger=False), None)
+    assert (tmp_path / "earlier_1" / "out.csv").read_text() == "of another table"
     rows = read(tmp_path / "out.csv")
     assert [row["'=id"] for row in rows] == [f"'{cell}" for cell in formulas] + harmless
     assert {row["target"] for row in rows} == {"'=a"}

@@ -95,35 +95,12 @@ def test_an_error_while_training_keeps_its_traceback(fit):
         fit("--model.failing_step", "1", "--trainer.max_epochs", "1", "--trainer.logger", "false")
 
 
-def test_a_run_without_a_logger_keeps_the_config_in_the_working_directory(fit):
-    text = "trainer: {max_epochs: 1, logger: false}  # the user's own\n"
-    Path("config.yaml").write_text(text)
-    fit("--config", "config.yaml")
-    assert Path("config.yaml").read_text() == text
-    assert config("lightning_logs")["trainer"]["max_epochs"] == 1
-
-
 @pytest.mark.parametrize("save_dir", ["null", "."], ids=["database", "shared folder"])
 def test_each_run_of_a_tracker_keeps_its_config(fit, save_dir):
     tracker = "--trainer.logger=support.descent.Tracker", f"--trainer.logger.save_dir={save_dir}"
     for epochs in (1, 2):
         fit(*tracker, f"--trainer.logger.version={epochs}", f"--trainer.max_epochs={epochs}")
     assert [config(f"project/version_{k}")["trainer"]["max_epochs"] for k in (1, 2)] == [1, 2]
-
-
-@pytest.mark.filterwarnings("ignore:.*exists and is not empty:UserWarning")
-def test_a_saved_config_can_be_fed_back_and_overwritten(fit, command):
-    # A run with a fixed log folder is repeated by the same command.
-    here = (*LOG, "--trainer.logger.version", "again")
-    folder = "runs/descent/again"
-    fit("--trainer.max_epochs", "2", "--test_after_fit", "true", *here, *KEEP_BEST)
-    first, losses = config(folder), logged("train/loss", folder)
-    command("fit", "--config", f"{folder}/config.yaml")
-    assert config(folder) == first
-    assert logged("train/loss", folder) == losses
-    command("fit", "--config", f"{folder}/config.yaml", "--trainer.max_epochs", "1")
-    assert config(folder)["trainer"]["max_epochs"] == 1
-    assert len(logged("val/loss", folder)) == 1
 
 
 @pytest.mark.filterwarnings("ignore:.*exists and is not empty:UserWarning")

@@ -327,7 +327,7 @@ def test_yaml_that_explodes_is_left_out(run, text, said):
     (run / "config.yaml").write_text(text)
     if said:
         with pytest.raises(ReportError, match=said):
-            read_config(run)
+            read_config(run / "config.yaml")
         assert read_run(run).config == {}
     else:
         read_run(run)
@@ -349,7 +349,7 @@ DAMAGED = {
 def test_yaml_with_a_value_that_cannot_be_made_is_left_out(run, text):
     (run / "config.yaml").write_text(text)
     with pytest.raises(ReportError, match=r"config\.yaml' is not valid YAML"):
-        read_config(run)
+        read_config(run / "config.yaml")
     assert any("is not valid YAML" in line for line in printed(run))
 
 
@@ -414,7 +414,7 @@ def test_hyperparameters_that_are_left_out_are_noted(tmp_path, text, said):
     assert said in log.notes[-1]
     (tmp_path / "hparams.yaml").write_text("lr: 0.5")
     log = read_run(tmp_path)
-    assert (log.config_file, log.config_text) == (tmp_path / "hparams.yaml", "lr: 0.5")
+    assert (log.config_file, log.config_text) == (tmp_path / "hparams.yaml", "lr: 0.5\n")
     assert log.config == {"lr": 0.5}
     assert len(log.notes) == 1
 
@@ -446,7 +446,7 @@ def test_a_run_of_mlflow(tmp_path):
     lines = printed(tmp_path / "mlruns")
     assert any("MLflow file store" in line for line in lines)
     assert any("skipped 1 lines without a valid value" in line for line in lines)
-    assert "lr: &#34;0.1&#34;" in (run / "report.html").read_text()
+    assert "lr: &#39;0.1&#39;" in (run / "report.html").read_text()
 
 
 def test_steps_of_mlflow_that_are_too_large_are_left_out(tmp_path):

@@ -62,7 +62,7 @@ def run(tmp_path):
         writer.writeheader()
         writer.writerows(rows)
     long = "{class_path: " + "a.very.long.name" * 20 + ", init_args: {width: 8}}"
-    (folder / "config.yaml").write_text(f"model: {long}\n# <script>alert(1)</script>\n")
+    (folder / "config.yaml").write_text(f"model: {long}\nnote: <script>alert(1)</script>\n")
     (folder / "map.svg").write_text(
         '<svg xmlns="http://www.w3.org/2000/svg" width="700" height="90"/>'
     )

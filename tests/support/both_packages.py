@@ -8,7 +8,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from lightning_sgd._system.commands import FINDINGS
+from lightning_sgd._system.run_files import FINDINGS
 
 
 class Classifier:
