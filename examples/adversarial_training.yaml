@@ -37,5 +37,4 @@ trainer:
         monitor: robust/val_loss    # test the most robust checkpoint
         mode: min
         filename: best
-        enable_version_counter: false  # the next run overwrites best.ckpt
     - class_path: lightning.pytorch.callbacks.RichProgressBar

@@ -40,4 +40,3 @@ trainer:
       init_args:
         dirpath: runs/elastic_local_sgd/checkpoints  # the same for every start, unlike the log folder
         save_last: true             # `--ckpt_path last` resumes after all replicas were lost
-        enable_version_counter: false

@@ -28,5 +28,4 @@ trainer:
       init_args:
         monitor: val/loss           # test the best checkpoint; remove it for `val_fraction: 0`
         filename: best
-        enable_version_counter: false  # the next run overwrites best.ckpt
     - class_path: lightning.pytorch.callbacks.RichProgressBar

@@ -36,5 +36,4 @@ trainer:
         monitor: val/accuracy       # uses the averaged weights once averaging starts
         mode: max
         filename: best
-        enable_version_counter: false  # the next run overwrites best.ckpt
     - class_path: lightning.pytorch.callbacks.RichProgressBar

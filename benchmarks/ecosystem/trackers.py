@@ -116,8 +116,10 @@ class Tracker(NamedTuple):
     has_curves: bool = True
 
 
-IMAGES = {"rank/heat_map", "hard_samples/hardest"}
-FILES = {"findings.json", "hard_samples.csv", "hard_samples.png", "rank_heat_map.png"}
+IMAGES = {"rank/heat_map"}
+FILES = {"findings.json", "hard_samples.csv", "rank_heat_map.png"}
+SAMPLES = {"hard_samples/hardest", "hard_samples.png", "hard_samples.svg", "hard_samples.json"}
+"""Training data, which no tracker may have."""
 TRACKERS = {
     "W&B, offline": Tracker(lambda: WandbLogger(offline=True), in_wandb, FILES | IMAGES),
     "MLflow, files": Tracker(MLFlowLogger, in_mlflow, FILES),
@@ -178,6 +180,7 @@ def check(tracker: Tracker) -> tuple[int, int]:
             torch.testing.assert_close(losses.values.tolist(), trainer.lightning_module.losses)
     (trainer, stored), _ = runs
     assert tracker.files <= stored.files, tracker.files - stored.files
+    assert stored.files.isdisjoint(SAMPLES), stored.files
     logged = trainer.callback_metrics
     arrived = [x for x in logged if {x, x.replace("/net.", ".net.")} & stored.metrics]
     assert arrived == list(logged), logged.keys() - arrived

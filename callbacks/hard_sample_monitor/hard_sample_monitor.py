@@ -53,6 +53,7 @@ class HardSampleMonitor(Monitor):
 
     At the end, ``hard_samples.csv`` in the run's folder lists all samples, hardest first, ``hard_samples.pt`` holds the
     same as tensors, and ``lightning-sgd report`` shows the 32 hardest with their image or text, label and prediction.
+    Trackers get only the indices and scores.
     The training data must come from one ``DataLoader`` over a map-style data set, with any sampler; otherwise the
     monitor warns and stays idle.
 

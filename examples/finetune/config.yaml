@@ -48,4 +48,3 @@ trainer:
       init_args:
         monitor: val/loss
         filename: best
-        enable_version_counter: false
