@@ -8,11 +8,14 @@ import os
 import site
 import sys
 import sysconfig
+import tempfile
 import time
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import cache
 from importlib.metadata import version
+from itertools import filterfalse
 from pathlib import Path
 from typing import Any
 
@@ -22,10 +25,12 @@ from lightning_sgd.cli.errors import UsageError
 
 PACKAGES = "lightning-sgd", "lightning", "torch"
 """Their code is known by its version."""
+ENTRY_POINT = "_lightning_sgd_command"
 MAX_HASHED = 2**28
 """Bytes of a file or a folder whose content is compared. Beyond that, sizes and times of modification are."""
 MAX_FILES = 256
-"""Files that a process notes one by one. After that it notes their folders, as for a data set of images."""
+MAX_PER_FOLDER = 4
+"""Once a process has noted so many files, and so many of one folder, it notes that folder, as for a set of images."""
 UNKNOWN = "modified while in use"
 
 
@@ -45,6 +50,7 @@ class UsedFiles:
         self._descriptor = os.open(self._file, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o666)
         self._ignored = (*_installation(), f"{output}{os.sep}", "/proc/", "/sys/", "/dev/")
         self._seen: set[tuple[str, bool]] = set()
+        self._num_seen: Counter[Path] = Counter()  # by folder
         sys.addaudithook(self._on_event)
 
     def _on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
@@ -57,11 +63,14 @@ class UsedFiles:
     def _note(self, path: str, is_written: bool) -> None:
         if path.startswith(self._ignored) or "__pycache__" in path:
             return
-        if len(self._seen) >= MAX_FILES and Path(path).parent not in self._surroundings:
-            path = str(Path(path).parent)
+        folder = Path(path).parent
+        is_crowded = len(self._seen) >= MAX_FILES and self._num_seen[folder] >= MAX_PER_FOLDER
+        if is_crowded and folder not in self._surroundings:
+            path = str(folder)
         if (path, is_written) not in self._seen:
             line = json.dumps([path, None if is_written else Path(path).stat().st_mtime])
             self._seen.add((path, is_written))
+            self._num_seen[folder] += 1
             os.write(self._descriptor, f"{line}\n".encode())
 
     def describe(self, config: Mapping[str, Any]) -> dict[str, Any]:
@@ -70,13 +79,16 @@ class UsedFiles:
         read = {Path(path): modified for path, modified in reversed(notes) if modified is not None}
         written = {Path(path) for path, modified in notes if modified is None}
         outputs = self._surroundings | {folder for path in written for folder in path.parents}
-        files = {}
-        for path in sorted({*read, *_own_modules(), *_configured_paths(config)} - outputs):
-            is_edited = path.is_file() and self._is_edited(path, read.get(path))
-            # Unlike a download, which a run writes and then only reads.
-            is_output = path in written and (is_edited or path.is_dir())
-            if (path.is_file() or path.is_dir()) and not is_output:
-                files[_portable(path)] = UNKNOWN if is_edited else fingerprint(path)
+        observed = filterfalse(_is_scratch, [*read, *_own_modules()])
+        paths = {*observed, *_configured_paths(config)} - outputs
+        folders = {path for path in paths - written if path.is_dir()}
+        files = {_portable(folder): fingerprint(folder) for folder in sorted(folders)}
+        for file in sorted(filter(Path.is_file, paths)):
+            if not self._is_edited(file, read.get(file)):
+                if folders.isdisjoint(file.parents):
+                    files[_portable(file)] = fingerprint(file)
+            elif file not in written:  # otherwise it is an output of the run
+                files[_portable(file)] = UNKNOWN
         with suppress(OSError):  # Windows keeps a file that is open
             self._file.unlink()
         return {"versions": _versions(), "files": files}
@@ -169,9 +181,9 @@ def _source_files(class_path: str) -> Iterator[Path]:
 
 def _own_modules() -> Iterator[Path]:
     """Yield the files of the imported modules that are not installed."""
-    for module in list(sys.modules.values()):
+    for name, module in list(sys.modules.items()):
         file = getattr(module, "__dict__", {}).get("__file__")  # a lazy module would import more
-        if isinstance(file, str) and not file.startswith(_installation()):
+        if isinstance(file, str) and not file.startswith(_installation()) and name != ENTRY_POINT:
             yield Path(file).absolute()
 
 
@@ -181,6 +193,11 @@ def _installation() -> tuple[str, ...]:
     folders = [sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "scripts")]
     folders += [*site.getsitepackages(), site.getusersitepackages(), str(Path(__file__).parents[1])]
     return tuple(f"{folder}{os.sep}" for folder in folders)
+
+
+def _is_scratch(path: Path) -> bool:
+    """Return whether a path is temporary, as the modules and kernels that torch generates are."""
+    return path.is_relative_to(tempfile.gettempdir()) and not path.is_relative_to(Path.cwd())
 
 
 def _surroundings(output: Path) -> set[Path]:
