@@ -22,9 +22,10 @@ RESULTS = re.compile(
     r"findings(_rank_\d+)?\.json"
     r"|hard_samples(_\d+)?\.(csv|pt|json)"
     r"|communication(_\d+)?\.md"
+    r"|scan(_triggers)?\.csv"
     r"|report\.(html|png)"
 )
-"""What plug-ins and ``report`` write, apart from the figures that the findings list."""
+"""What plug-ins, ``scan`` and ``report`` write, apart from the figures that the findings list."""
 
 
 def config_number(name: str) -> int | None:

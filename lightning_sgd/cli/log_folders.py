@@ -67,11 +67,15 @@ class SaveSettings(SaveConfigCallback):
         if self.already_saved or not trainer.is_global_zero:
             return
         self.already_saved = True
-        if not is_instance(trainer.logger, FILE_LOGGERS) and Path(folder).resolve() == Path.cwd():
-            folder = "lightning_logs"  # the working directory is the user's
-        existing = {x: k for x in file_names(folder) if (k := config_number(x)) is not None}
-        if existing and stage != "fit":
+        if stage != "fit" and _configs_in(folder):
             return
+        if Path(folder).resolve() == Path.cwd() and not is_instance(trainer.logger, FILE_LOGGERS):
+            folder = "lightning_logs"  # the working directory is the user's
+        if stage == "fit" or not _configs_in(folder):
+            self._save(trainer, folder)
+
+    def _save(self, trainer: Trainer, folder: str) -> None:
+        existing = _configs_in(folder)
         text = self.parser.dump(self.config, skip_none=False)
         content = text.encode(locale.getpreferredencoding(False))  # as the parser reads it
         reserved = [name for name in existing if self._belongs_to_user(folder, name)]
@@ -88,8 +92,14 @@ class SaveSettings(SaveConfigCallback):
             rank_zero_info(f"Left {path_of(folder, last)} as it is, and saved the config as {path}")
 
     def _belongs_to_user(self, folder: str, name: str) -> bool:
-        is_input = Path(folder, name).resolve() in self.inputs
+        is_input = Path(path_of(folder, name)).resolve() in self.inputs
         return is_input or not read_file(folder, name).startswith(HEADER)
+
+
+def _configs_in(folder: str) -> dict[str, int]:
+    """Return the names of the configs in a folder, with their numbers."""
+    numbers = {name: config_number(name) for name in file_names(folder)}
+    return {name: number for name, number in numbers.items() if number is not None}
 
 
 def about_config_folder(trainer: Trainer, command: str) -> str:

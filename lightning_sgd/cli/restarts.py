@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import io
+import json
 import locale
 import secrets
 import warnings
@@ -97,8 +98,9 @@ class Restarts(Callback):
             return
         is_whole = _take_over(trainer, sources, num_steps)
         is_latest = all(each.target == sources[each] and not each.has_told for each in sources)
+        ends_here = all(_ends_at(source, checkpoint["global_step"]) for source in sources.values())
         # Otherwise the run branches off here, and the later checkpoints still belong to the earlier log.
-        if is_whole and is_latest:
+        if is_whole and is_latest and ends_here:
             self._run_id = run_id or self._run_id
             self._write_id()
             for source in sources.values():
@@ -159,6 +161,15 @@ def _find_run(folder: str, run_id: object) -> str | None:
         elif run_id is None and any(name.startswith((METRICS, EVENTS, FINDINGS)) for name in names):
             return candidate
     return None
+
+
+def _ends_at(folder: str, step: int) -> bool:
+    """Return whether a run has no findings, or none from after a step. A run that was killed may have."""
+    if FINDINGS not in file_names(folder):
+        return True
+    with suppress(ValueError, LookupError, TypeError):
+        return bool(json.loads(read_file(folder, FINDINGS))["run"]["step"] <= step)
+    return False
 
 
 def _take_over(trainer: Trainer, sources: Mapping[EarlierResults, str], num_steps: int) -> bool:

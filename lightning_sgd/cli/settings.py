@@ -90,8 +90,10 @@ def peek_settings(words: Sequence[str], command: str) -> list[Setting]:
 
 def config_files(words: Sequence[str]) -> list[Path]:
     """Return the config files on a command line, with links resolved."""
+    # Not the methods of `Path`, which raise for inline YAML that is too long for a name.
     values = (value for name, value in _options(words) if name in {"-c", "--config"})
-    return [Path(value).resolve() for value in values if os.path.isfile(value)]  # noqa: PTH113  # Path.is_file may raise
+    files = filter(os.path.isfile, map(os.path.expanduser, values))
+    return [Path(file).resolve() for file in files]
 
 
 def check_configs(words: Sequence[str]) -> None:

@@ -129,6 +129,16 @@ def test_a_checkpoint_continues_its_own_log_and_keeps_the_steps_after_it(train):
     assert losses() == falling(12), "the branch has only six of these steps"
 
 
+def test_a_branch_in_the_run_of_a_tracker_keeps_the_later_findings(fit):
+    tracker = "--trainer.logger=support.descent.Tracker", "--trainer.logger.version=1"
+    words = *tracker, "--trainer.callbacks+=TailAveraging", saving()
+    folder = Path("project/version_1")
+    fit(*words, "--trainer.max_epochs=3")
+    findings = (folder / "findings.json").read_bytes()
+    fit(*words, "--trainer.max_epochs=2", "--ckpt_path=elsewhere/step=3.ckpt")
+    assert (folder / "earlier_1" / "findings.json").read_bytes() == findings
+
+
 def test_the_checkpoint_of_another_run_does_not_continue_this_log(train):
     train(1, logger(name="other"), saving(), lr=2)
     train(1)

@@ -97,7 +97,9 @@ def test_the_trigger_search_needs_no_clean_models(
     weight, bias = state.values()
     weight.copy_(10 * torch.eye(10, 64))[3, -1], bias[:] = pull, 0
     torch.save(state, "one.pt")
+    (folder / "scan.csv").write_text("of another model")
     command("scan", "--config", "model.yaml", "--ckpt_path", "one.pt")
+    assert (folder / "earlier_1" / "scan.csv").read_text() == "of another model"
     said = " ".join(capsys.readouterr().out.split())
     assert said.startswith(f"Trigger search: {verdict}")
     assert (", above that of every clean model" in said) == ("inconclusive" in verdict)
