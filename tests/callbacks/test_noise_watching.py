@@ -318,10 +318,11 @@ def test_per_example_gradients_leave_training_unchanged_and_resume_exactly(tmp_p
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
-def test_the_check_of_the_loss_leaves_hard_samples_alone():
+def test_the_check_of_the_loss_leaves_hard_samples_alone(tmp_path):
     def scores(*others):
         monitor = HardSampleMonitor(save_figure=False)
-        trainer(monitor, *others, steps=8).fit(with_iterator(), rows(16, 64))
+        run = trainer(monitor, *others, steps=8, default_root_dir=tmp_path)
+        run.fit(with_iterator(), rows(16, 64))
         return monitor.scores
 
     assert_equal(scores(other := noise()), scores(), "the scores")
