@@ -144,7 +144,8 @@ def _would_import(name: str) -> bool:
 def _reconcile_models(path: str, chosen: Namespace, saved: Namespace) -> Namespace:
     """Return the model to build, because the parser replaces the chosen class with the checkpoint's."""
     # Classes, not paths: one class may have several import paths.
-    expected, found = resolve(chosen.class_path, ()), resolve(saved.class_path, ())
+    expected = resolve(chosen.class_path, ())
+    found = resolve(saved.class_path, ())
     if not (isinstance(expected, type) and isinstance(found, type)) or issubclass(found, expected):
         return saved
     if not issubclass(expected, found):

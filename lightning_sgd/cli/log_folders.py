@@ -96,6 +96,17 @@ class SaveSettings(SaveConfigCallback):
         return is_input or not read_file(folder, name).startswith(HEADER)
 
 
+def has_same_config(folder: str, other: str) -> bool:
+    """Return whether the runs in two folders have saved a config, and the same one."""
+    config = _read_config(folder)
+    return bool(config) and config == _read_config(other)
+
+
+def _read_config(folder: str) -> bytes:
+    numbers = _configs_in(folder)
+    return read_file(folder, max(numbers, key=numbers.__getitem__)) if numbers else b""
+
+
 def _configs_in(folder: str) -> dict[str, int]:
     """Return the names of the configs in a folder, with their numbers."""
     numbers = {name: config_number(name) for name in file_names(folder)}

@@ -43,6 +43,7 @@ from lightning_sgd._system.run_files import (
     RANK_FINDINGS,
     config_number,
 )
+from lightning_sgd.cli.log_folders import has_same_config
 
 RUN_ID = "run_id.txt"
 RUN_ID_KEY = "lightning_sgd_run_id"
@@ -73,7 +74,7 @@ class Restarts(Callback):
     def on_save_checkpoint(
         self,
         trainer: Trainer,  # noqa: ARG002  # as Lightning calls it
-        pl_module: LightningModule,  # noqa: ARG002
+        pl_module: LightningModule,  # noqa: ARG002  # as Lightning calls it
         checkpoint: dict[str, Any],
     ) -> None:
         """Add the id. As the state of a callback, it would cause a warning in every other trainer."""
@@ -99,8 +100,10 @@ class Restarts(Callback):
         is_whole = _take_over(trainer, sources, num_steps)
         is_latest = all(each.target == sources[each] and not each.has_told for each in sources)
         ends_here = all(_ends_at(source, checkpoint["global_step"]) for source in sources.values())
-        # Otherwise the run branches off here, and the later checkpoints still belong to the earlier log.
-        if is_whole and is_latest and ends_here:
+        # With another logger or other plug-ins, the new run would not write everything again.
+        is_restart = any(has_same_config(each.folder, sources[each]) for each in sources)
+        # Otherwise the run branches off here, and the earlier one stays with its checkpoints' id.
+        if is_restart and is_whole and is_latest and ends_here:
             self._run_id = run_id or self._run_id
             self._write_id()
             for source in sources.values():

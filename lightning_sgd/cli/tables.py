@@ -62,19 +62,23 @@ def link_model_to_table(parser: LightningArgumentParser, settings: Sequence[Sett
 
 def _find(name: str, checkpoint: object, weights_only: bool, data: TableDataModule) -> Any:
     """Ask the checkpoint, if there is one: a new table may have other columns."""
-    saved, key = {}, type(data).__qualname__
-    if checkpoint is not None and (
-        is_distributed(str(checkpoint)) or Path(str(checkpoint)).is_file()
-    ):
-        saved = read_entries(str(checkpoint), "hyper_parameters", key, weights_only=weights_only)
-    elif checkpoint is not None and is_remote(str(checkpoint)):
-        check_checkpoint(str(checkpoint))
-        saved = read_checkpoint(TorchCheckpointIO(), str(checkpoint), weights_only)
+    key = type(data).__qualname__
+    saved = {} if checkpoint is None else _read(str(checkpoint), key, weights_only)
     if name in (settings := saved.get("hyper_parameters", {})):
         return settings[name]
     if (state := saved.get(key)) is not None:
         data.load_state_dict(state)
     return FOUND[name](data)
+
+
+def _read(path: str, key: str, weights_only: bool) -> dict[str, Any]:
+    """Return at least the hyperparameters and one other entry of a checkpoint; nothing for a name such as ``last``."""
+    if is_distributed(path) or Path(path).is_file():
+        return read_entries(path, "hyper_parameters", key, weights_only=weights_only)
+    if is_remote(path):
+        check_checkpoint(path)
+        return read_checkpoint(TorchCheckpointIO(), path, weights_only)
+    return {}
 
 
 def about_missing_checkpoint(settings: Namespace, command: str) -> str | None:

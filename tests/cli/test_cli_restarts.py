@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import shutil
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -83,11 +84,15 @@ def test_tensorboard_shows_one_run_and_continues_a_resumed_one(train):
     train(2, board, saving(), "--ckpt_path=last")
     assert read_run(RUN).metrics["train/loss"].values.tolist() == falling(6)
     assert read_run(RUN / "earlier_1").metrics["train/loss"].values.tolist() == falling(3, lr=2)
+    train(1, logger(name="csv"), saving("csv"))
+    train(2, logger("TensorBoardLogger", name="csv"), saving("csv"), "--ckpt_path=last")
+    assert losses(Path("runs/csv/earlier_1")) == falling(3), "the new logger cannot continue it"
 
 
 @pytest.mark.parametrize("found_by", ["path", "last", "exception", "slurm"])
 def test_a_resumed_run_continues_its_log(train, monkeypatch, found_by):
     train(1, saving())
+    first = contents(RUN)
     words = {
         "path": ["--ckpt_path=elsewhere/step=3.ckpt"],
         "last": ["--ckpt_path=last"],
@@ -104,7 +109,20 @@ def test_a_resumed_run_continues_its_log(train, monkeypatch, found_by):
         words = ["--trainer.plugins=[LightningEnvironment]"]
     train(2, saving(), *words)
     assert losses() == falling(6)
-    assert list(contents(RUN / "earlier_1")) == ["config.yaml"], "only the settings were replaced"
+    assert contents(RUN / "earlier_1") == first, "it had other settings"
+
+
+@pytest.mark.parametrize("is_fed_back", [False, True])
+def test_a_resumed_run_without_a_plugin_keeps_its_findings(train, command, is_fed_back):
+    train(1, saving(), "--trainer.callbacks+=TailAveraging")
+    first = contents(RUN)
+    words = ["--trainer.callbacks=[CommunicationMonitor]", "--ckpt_path=elsewhere/step=3.ckpt"]
+    feed_back = partial(command, "fit", f"--config={RUN / 'config.yaml'}", "--trainer.max_epochs=2")
+    resume = feed_back if is_fed_back else partial(train, 2)
+    with pytest.warns(UserWarning, match="callbacks used to create the checkpoint"):
+        resume(*words)
+    assert b"TailAveraging" in first["findings.json"]
+    assert contents(RUN / "earlier_1") == first
 
 
 def test_restarting_the_same_command_leaves_no_trace_also_after_the_end(train, caplog):
