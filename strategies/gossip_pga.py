@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Set
-from contextlib import ExitStack
 from datetime import timedelta
 from typing import Any, ClassVar, Literal, TypeAlias
 
@@ -22,7 +21,7 @@ from lightning_sgd.functional.distributed.gossip_pga import (
 )
 from lightning_sgd.functional.distributed.mixing import Mixing
 from lightning_sgd.functional.distributed.topologies import NAMED, Topology
-from lightning_sgd.strategies._averaging.displacement import SampledDisplacement
+from lightning_sgd.strategies._averaging.choices import Auto
 from lightning_sgd.strategies._averaging.mean_model import BufferPolicy, OptimizerStatePolicy
 from lightning_sgd.strategies._averaging.parameter_averaging import (
     InitialWeights,
@@ -32,7 +31,6 @@ from lightning_sgd.strategies._averaging.parameter_averaging import (
 from lightning_sgd.strategies._comm.collectives import Purpose
 from lightning_sgd.strategies._comm.finite_means import FiniteMeans
 from lightning_sgd.strategies._comm.in_flight import PendingSendRecv
-from lightning_sgd.strategies._core.step import Phase
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters, copy_matching_
 from lightning_sgd.strategies._weights.replica_layout import RanksPerReplica
 
@@ -65,6 +63,8 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
     Cost per rank and step: as many messages as the graph has neighbours, each of the bytes of the parameters (32 bits
     or more, or 16), and every H steps an all-reduce instead; one copy of the parameters in memory, as DDP has, one for
     each neighbor, and one more with ``order="overlap"`` or ``bfloat16``. Saving between averages adds two.
+
+    A resumed run keeps what the checkpoint's run has chosen for the arguments that are ``auto``.
 
     Call :meth:`mark_loaded` if you write new weights during training.
 
@@ -99,8 +99,9 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
             stay exact.
         buffers: How to treat floating-point buffers, such as batch norm statistics, at global averages: ``average``
             them, keep them ``local``, or copy from ``rank0``.
-        optimizer_state: What happens to each rank's optimizer state, such as momentum, at global averages: ``keep`` it,
-            ``reset`` it, or ``average`` it too.
+        optimizer_state: What happens to each rank's optimizer state at global averages: ``match`` the rows and columns
+            of Adam's second moments every 16 steps, ``keep`` it, ``reset`` it, or ``average`` it too. ``auto`` matches
+            them if there is a period.
         initial_weights: ``broadcast`` the weights of rank 0, or only ``verify`` that they match on all ranks.
         sigterm_every_n_batches: Optimizer steps between reports that let all ranks stop within two intervals of a
             SIGTERM; by default there are none. With 0, each rank stops alone.
@@ -116,7 +117,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
             exchanged in int4, and takes 8 bytes of memory per parameter.
         lr_compensation: Keep a learning rate that was tuned for DDP: lengthen the steps of an optimizer that normalizes
             them, such as Adam, by as much as averaging shortens them, at most √n times for n replicas. Schedulers,
-            loggers and decoupled weight decay are not affected. It needs a ``period``.
+            loggers and decoupled weight decay are not affected. ``auto`` turns it on if there is a period.
 
     Raises:
         ValueError: If an argument is out of range; at the start of training, if the graph does not exist for the number
@@ -133,6 +134,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
     """
 
     own_keys = ("mixers", "periods", "losses")
+    period: int | None
     sends_messages, _longest_period = True, 1  # neighbors meet in every step
 
     metric_keys: ClassVar[tuple[str, ...]] = (
@@ -156,7 +158,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         order: MixingOrder = "adapt_then_combine",
         wire_dtype: WireType = "full",
         buffers: BufferPolicy = "average",
-        optimizer_state: OptimizerStatePolicy = "keep",
+        optimizer_state: OptimizerStatePolicy | Auto = "auto",
         initial_weights: InitialWeights = "broadcast",
         sigterm_every_n_batches: int | None = None,
         process_group_backend: str | None = None,
@@ -166,11 +168,12 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         save_distributed_checkpoint: bool = False,
         drift_correction: bool = False,
         *,
-        lr_compensation: bool = False,
+        lr_compensation: bool | Auto = "auto",
     ) -> None:
         super().__init__(
             buffers=buffers,
             optimizer_state=optimizer_state,
+            lr_compensation=lr_compensation,
             initial_weights=initial_weights,
             sigterm_every_n_batches=sigterm_every_n_batches,
             process_group_backend=process_group_backend,
@@ -179,11 +182,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
             ranks_per_replica=ranks_per_replica,
         )
         self._set_checkpoint_format(save_distributed_checkpoint)
-        self._set_drift_correction(drift_correction, period)
-        self._set_lr_compensation(lr_compensation, has_outer=False)
-        remedy = "The factor is measured at global averages. Set a period, such as 6."
-        is_possible = period is not None or not lr_compensation
-        expect(is_possible, "lr_compensation", "false without a period", lr_compensation, remedy)
+        self._set_drift_correction(drift_correction)
         expect_one_of(order, MixingOrder, "order")
         expect_one_of(wire_dtype, WireType, "wire_dtype")
         known = isinstance(topology, Topology) or topology in NAMED
@@ -201,6 +200,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         remedy = "Use 0 to disable smoothing; the default is 0.9."
         expect(0 <= loss_smoothing < 1, "loss_smoothing", "in [0, 1)", loss_smoothing, remedy)
         self.period, self.adaptive, self.loss_smoothing = period, adaptive, loss_smoothing
+        self._expect_period()
         self._warned = False
         self.in_background = order == "overlap"
         self.wire_dtype = torch.bfloat16 if wire_dtype == "bfloat16" else None
@@ -219,11 +219,6 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         when = " during the next step" if self.in_background else ""
         drift = ", with drift correction" if self.drift_correction else ""
         return f"averaged {often}, else mixed over {self.topology}{when}{beta}{drift}"
-
-    def _remedy_for_short_steps(self) -> str:
-        if self.period is None:
-            return "set a `period` and `lr_compensation=True`, as `gossip_pga_compensated` does"
-        return "pass `lr_compensation=True`, as `gossip_pga_compensated` does"
 
     def _warn_of_long_period(self) -> None:
         """Say nothing: the limit is that of replicas that do not mix between their averages."""
@@ -251,27 +246,6 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
                 self._periods.append(self._adaptive_period())
                 like = replica.flat.buffers or [torch.empty(0, device=self.root_device)]
                 replica.extra_tensors = [like[0].new_zeros(1)]
-        if self._is_compensating:
-            self._phases.join(Phase.UPDATE, self._begin_measurement)
-
-    def _begin_measurement(self, replica: OptimizerParameters) -> None:
-        meter = self._rounds.meter_of(replica)
-        if meter.displacement is None and replica.is_shared:
-            meter.begin_round(replica.tensors)
-
-    def follow_parameters(self, replica: OptimizerParameters) -> None:
-        """Follow frozen and unfrozen layers, which are left out of the measurement of this period."""
-        before = replica.tensors
-        super().follow_parameters(replica)
-        if not self._is_compensating or replica.tensors is before:
-            return
-        meter = self._rounds.meter_of(replica)
-        # If the replicas are equal, the next update starts a new measurement. Samples of parameters that were
-        # removed from the optimizer could not be restored from a checkpoint.
-        if replica.is_shared or not set(replica.listed).issuperset(before):
-            meter.displacement = None
-        elif meter.displacement is not None:
-            meter.displacement.restrict(set(replica.tensors))
 
     def uses_earlier_weights(self, replica: OptimizerParameters) -> bool:
         """Tell whether messages of the last step or drift corrections are pending."""
@@ -284,15 +258,8 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         if self.adaptive and replica.loss is not None:
             self._losses[replica.index].update(replica.loss)
         is_due = self._is_due(replica, replica.num_since)
-        meter = self._rounds.meter_of(replica) if self._is_compensating else None
-        if meter is not None and is_due:
-            meter.start(replica.num_steps)
-        with ExitStack() as measurements:
-            for each in self._rounds.meters:  # optimizers may share parameters
-                measurements.enter_context(each.mixing())
+        with self._rounds.measuring(replica, is_global=is_due):
             self._combine(replica, is_global=is_due)
-        if meter is not None and is_due:
-            meter.end_round(replica.tensors)
         # Equal models need not be mixed, nor models that are averaged after the next step.
         is_useful = not replica.is_shared and not self._is_due(replica, replica.num_since + 1)
         if self.in_background and is_useful:
@@ -327,6 +294,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
             or self._traffic_log.may_log_within(self.period or 0, replica)
         )
         self._moved[replica.index] = self.average(replica, measure=measure)
+        self._rounds.match_moments(replica)
         self._rounds.update_correction(replica)
         for tensor in replica.extra_tensors:
             self._adapt(replica, float(tensor))
@@ -346,12 +314,6 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         for mixer in self._mixers:
             mixer.receive()
 
-    def finalize(self) -> None:
-        """Leave the mean on every rank. A run that resumes from it begins a new measurement."""
-        super().finalize()
-        for meter in self._rounds.meters:
-            meter.displacement = None
-
     def own_metrics(self) -> dict[str, float]:
         """Return the distance from the mean at the last global average, the adaptive period, and the factor."""
         metrics = self._distance_metric("gossip/consensus_distance", self._moved.values())
@@ -360,8 +322,8 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         return metrics | self._compensation_metrics()
 
     def shared_state(self) -> dict[str, Any]:
-        """Return the factors on the learning rates."""
-        return self._rounds.shared_state(None)
+        """Return the choices, and the factors on the learning rates."""
+        return self._rounds.shared_state(None) | {"choices": self._choices()}
 
     def load_shared_state(self, state: dict[str, Any]) -> None:
         """Restore the factors on the learning rates."""
@@ -372,19 +334,12 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         if not self.has_failed_rank:
             for mixer in self._mixers:
                 mixer.receive()
-        state = {
+        return {
             "mixers": [mixer.state_dict() for mixer in self._mixers],
             "periods": [period.state_dict() for period in self._periods],
             "losses": [loss.value for loss in self._losses],
             **self._rounds.own_state(),
         }
-        if self._is_compensating:
-            state["lr_samples"] = [self._saved_displacement(replica) for replica in self.replicas]
-        return state
-
-    def _saved_displacement(self, replica: OptimizerParameters) -> dict[str, Any] | None:
-        displacement = self._rounds.meter_of(replica).displacement
-        return None if displacement is None else displacement.state_dict(replica.listed)
 
     def load_own_state(self, state: dict[str, Any]) -> None:
         """Restore :meth:`own_state`."""
@@ -395,10 +350,6 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
             period.load_state_dict(saved)
         for loss, value in zip(self._losses, state["losses"], strict=True):
             loss.value = value
-        samples = state.get("lr_samples", ())
-        for replica, meter, saved in zip(self.replicas, self._rounds.meters, samples, strict=False):
-            if saved is not None:
-                meter.displacement = SampledDisplacement.restore(saved, replica.listed)
 
     def _adaptive_period(self) -> AdaptivePeriod:
         assert self.period is not None

@@ -10,10 +10,12 @@ from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, expect_one_of, expect_whole
+from lightning_sgd._planning.round_costs import advised_periods
 from lightning_sgd._run.tail_start import expect_tail_start, num_steps_before_tail
 from lightning_sgd.functional.distributed.outer_optimizer import MakeOptimizer, OuterOptimizerName
 from lightning_sgd.functional.distributed.quantization import Compression
 from lightning_sgd.functional.optim.averaging import RunningMean
+from lightning_sgd.strategies._averaging.choices import Auto, SavedRun
 from lightning_sgd.strategies._averaging.mean_model import BufferPolicy, OptimizerStatePolicy
 from lightning_sgd.strategies._averaging.parameter_averaging import (
     InitialWeights,
@@ -26,6 +28,9 @@ from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 from lightning_sgd.strategies._weights.replica_layout import RanksPerReplica
 
 WhatToAverage: TypeAlias = Literal["last", "tail"]
+
+OUTER_PERIOD = 8
+"""The automatic period with an outer optimizer, for which the rule for plain averages does not hold."""
 
 
 @check_arguments
@@ -45,8 +50,10 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
 
     Cost per rank: 2(n − 1)/n times the bytes of the parameters (32 bits or more) per average, for n ranks; one copy of
     the parameters in memory, as DDP has, and one more for ``average="tail"``. An outer optimizer keeps one more copy
-    and its state, and compression 1 + 1/n copies of error feedback. Without an outer optimizer, compression and
-    ``lr_compensation`` share one more copy. Saving between rounds adds two or three.
+    and its state, and compression 1 + 1/n copies of error feedback. Without an outer optimizer, compression keeps
+    one more copy. Saving between rounds adds two or three.
+
+    A resumed run keeps what the checkpoint's run has chosen for the arguments that are ``auto``.
 
     Call :meth:`mark_loaded` if you write new weights during training.
 
@@ -64,15 +71,17 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
 
     Args:
         period: Optimizer steps between averages [H], or a mapping from start step to period, such as
-            ``{0: 1, 1000: 8}``. Null averages once, at the end.
+            ``{0: 1, 1000: 8}``. Null averages once, at the end. ``auto`` is 4 for up to four replicas, falls to 1 for
+            more than 16, and is 8 with an outer optimizer; it is at least ``fragments``.
         warmup_steps: Number of initial steps that average gradients, as in DDP, instead of models.
         average: What to average when ``period`` is null: each rank's ``last`` model, or its ``tail`` average from
             ``tail_start`` on.
         tail_start: Start of the tail, as a step or a fraction of all steps.
         buffers: How to treat floating-point buffers, such as batch norm statistics, when models are averaged:
             ``average`` them, keep them ``local``, or copy from ``rank0``. Large ones skip some compressed rounds.
-        optimizer_state: What happens to each rank's optimizer state, such as momentum, when models are averaged during
-            training: ``keep`` it, ``reset`` it, or ``average`` it too.
+        optimizer_state: What happens to each rank's optimizer state when models are averaged during training: ``match``
+            the rows and columns of Adam's second moments every 16 steps, ``keep`` it, ``reset`` it, or ``average`` it
+            too. ``auto`` matches them if there is a period.
         initial_weights: ``broadcast`` the weights of rank 0, or only ``verify`` that they match on all ranks.
             Verifying saves the traffic, and requires the same seed on all.
         sigterm_every_n_batches: Optimizer steps between reports that let all ranks stop within two intervals of a
@@ -96,7 +105,8 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
             exchanged in int4, and takes 8 bytes of memory per parameter.
         lr_compensation: Keep a learning rate that was tuned for DDP: lengthen the steps of an optimizer that normalizes
             them, such as Adam, by as much as averaging shortens them, at most √n times for n replicas. Schedulers,
-            loggers and decoupled weight decay are not affected.
+            loggers and decoupled weight decay are not affected. ``auto`` turns it on if there is a period and no outer
+            optimizer.
 
     Raises:
         ValueError: If an argument is out of range, or arguments contradict each other.
@@ -123,12 +133,12 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
 
     def __init__(
         self,
-        period: int | dict[int, int] | None = 8,
+        period: int | dict[int, int] | Auto | None = "auto",
         warmup_steps: int = 0,
         average: WhatToAverage = "last",
         tail_start: int | float = 0.5,
         buffers: BufferPolicy = "average",
-        optimizer_state: OptimizerStatePolicy = "keep",
+        optimizer_state: OptimizerStatePolicy | Auto = "auto",
         initial_weights: InitialWeights = "broadcast",
         sigterm_every_n_batches: int | None = None,
         process_group_backend: str | None = None,
@@ -142,11 +152,12 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         save_distributed_checkpoint: bool = False,
         drift_correction: bool = False,
         *,
-        lr_compensation: bool = False,
+        lr_compensation: bool | Auto = "auto",
     ) -> None:
         super().__init__(
             buffers=buffers,
             optimizer_state=optimizer_state,
+            lr_compensation=lr_compensation,
             initial_weights=initial_weights,
             sigterm_every_n_batches=sigterm_every_n_batches,
             process_group_backend=process_group_backend,
@@ -155,14 +166,14 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
             ranks_per_replica=ranks_per_replica,
         )
         self._set_checkpoint_format(save_distributed_checkpoint)
-        self._set_drift_correction(drift_correction, period)
+        self._set_drift_correction(drift_correction)
         expect_one_of(average, WhatToAverage, "average", "The default is 'last'.")
+        if period == "auto":
+            self._automatic.add("period")
+            period = max(OUTER_PERIOD, fragments)  # until the number of replicas is known
         self._set_rounds(period, outer_optimizer, outer_lr, fragments, compression)
-        self._set_lr_compensation(lr_compensation, has_outer=self.make_outer is not None)
-        remedy = "The factor is measured when models are averaged. Set a period, such as 4."
-        is_possible = period is not None or not lr_compensation
-        expect(is_possible, "lr_compensation", "false without a period", lr_compensation, remedy)
-        self.period, self.outer_optimizer, self.average_of = period, outer_optimizer, average
+        self._expect_period()
+        self.outer_optimizer, self.average_of = outer_optimizer, average
         expect_whole(warmup_steps, 0, "warmup_steps", "The default is 0.")
         remedy = "Set period to null, or average to 'last'."
         expect(
@@ -172,6 +183,25 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         self.warmup_steps, self.tail_start = warmup_steps, tail_start
         self._first_step_of_tail = 0
         self._tails: list[RunningMean] = []
+
+    def _choose(self, saved: SavedRun | None) -> None:
+        if "period" in self._automatic:
+            self._set_period(max(self._automatic_period(saved), self.fragments))
+        super()._choose(saved)
+
+    def _automatic_period(self, saved: SavedRun | None) -> int:
+        advised, longest = advised_periods(self.num_replicas)
+        period: int | None = None if saved is None else saved.choices.get("period")
+        if saved is None or period is None:
+            return advised if self.make_outer is None else OUTER_PERIOD
+        # On more replicas than before, the saved period may be too long.
+        has_grown = self.make_outer is None and self.num_replicas > saved.num_replicas
+        return advised if has_grown and period > longest else period
+
+    def _choices(self) -> dict[str, Any]:
+        return super()._choices() | {
+            "period": self.period if isinstance(self.period, int) else None
+        }
 
     def describe(self) -> str:
         """Describe when models are averaged."""
@@ -190,13 +220,6 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         """Describe what also applies on a single rank: the outer optimizer or the tail average."""
         acts = self.make_outer is not None or self.average_of == "tail"
         return self.describe() if acts else ""
-
-    def _remedy_for_short_steps(self) -> str:
-        if self.make_outer is not None:
-            return "replace `outer_optimizer` by `lr_compensation=True`"
-        if self.period is None:
-            return "average periodically with `lr_compensation=True`, as `local_sgd_int2` does"
-        return "pass `lr_compensation=True`, as `local_sgd_int2` does"
 
     def first_effect(self, trainer: Trainer) -> tuple[float, str]:
         """Return the step at which the first round ends, and the argument that controls it."""
@@ -221,7 +244,8 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
 
     @property
     def _combines_state(self) -> bool:
-        return self.state_policy != "keep" and self.make_outer is None and self.fragments == 1
+        is_plain = self.make_outer is None and self.fragments == 1
+        return is_plain and self.state_policy in ("reset", "average")
 
     @property
     def _has_state(self) -> bool:
@@ -259,11 +283,8 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         is_plain = self.fragments == 1 and not self._rounds.has_origin
         # With a period of one, the next optimizer must find equal weights, as under DDP.
         if is_plain and (replica.num_since == 1 or not self._rounds.has_joint(replica)):
-            meter = self._rounds[replica.index].meter
-            meter.start(replica.num_steps)
-            with meter.mixing():
+            with self._rounds.measuring(replica, is_global=True):
                 self.average(replica)
-            meter.end_round(replica.tensors if self._peers else [])
         else:
             self._rounds.synchronize(replica, fragment)
             if self.fragments == 1:
@@ -272,6 +293,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
                 steps, compression = replica.num_steps, self.compression if self._peers else None
                 num_rounds = (steps - self.warmup_steps) // (self.schedule.period(steps) or 1)
                 self.common_model.average_rest(replica, compression, num_rounds)
+        self._rounds.match_moments(replica)
         if is_last:
             self._rounds.update_correction(replica)
 
@@ -286,8 +308,9 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         return self._peak_bytes.take() | self._compensation_metrics()
 
     def shared_state(self) -> dict[str, Any]:
-        """Return the states of the outer optimizers."""
-        return self._rounds.shared_state("outer" if self._rounds.has_origin else None)
+        """Return the choices, and the states of the outer optimizers."""
+        state = self._rounds.shared_state("outer" if self._rounds.has_origin else None)
+        return state | {"choices": self._choices()}
 
     def load_shared_state(self, state: dict[str, Any]) -> None:
         """Restore the states of the outer optimizers."""

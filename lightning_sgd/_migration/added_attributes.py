@@ -139,6 +139,13 @@ def _longest_period(old: Any) -> float:
     return longest_period(old.schedule, old.fragments)
 
 
+def _drop_outer_step(old: Any) -> bool:
+    """Remove the outer SGD that stood for the delayed average."""
+    if old.outer_optimizer == "delayed_average":
+        old.make_outer = None
+    return True
+
+
 def _samplers(old: Any) -> list[Sampler]:
     stored = vars(old)
     seen = {key: number for number, key in enumerate(stored["_history"].seen)}
@@ -231,8 +238,10 @@ DEFAULTS: dict[type, dict[str, Default]] = {
     OverlapLocalSGDStrategy: {
         "schedule": lambda old: PeriodSchedule(old.period),
         "_longest_period": _longest_period,
+        "_measures_anchor": _drop_outer_step,
     },
     ParameterAveragingStrategy: {
+        "_automatic": lambda _: set(),
         "_peak_bytes": lambda _: PeakBytes(),
         "_rounds": lambda _: Rounds([], RoundSettings()),
         "_scaled_steps": lambda _: {},
@@ -254,11 +263,16 @@ DEFAULTS: dict[type, dict[str, Default]] = {
     Rounds: {
         "has_origin": lambda old: any(each.origin is not None for each in old),
         "has_state": lambda old: old.has_origin or bool(old.corrections),
+        "matchings": lambda _: [],
         "_bare_meters": lambda _: [],
     },
     Sampler: {"addresses": None},
-    ScaledStep: {"_lrs": lambda _: {}},
-    ShorteningMeter: {"displacement": None},
+    ScaledStep: {"failure": "", "_lrs": lambda _: {}, "_warns": True},
+    ShorteningMeter: {
+        "displacements": lambda _: {},
+        "_is_needed": lambda _: bool,
+        "_num_fragments": 1,
+    },
     TrafficLog: {"payload": lambda _: Payload(nn.Module())},
     UnwrappedStrategy: {
         "_base_class": lambda old: matching(old.accelerator, DDPStrategy),

@@ -50,10 +50,10 @@ MEASURED_RANKS = 4
 """Hosts of the network lab, with whose measurements the model agrees; two for compressed rounds."""
 MAX_FRAGMENTS = 4
 """Of Overlap-Local-SGD, as in the studies."""
-_INT2 = {"period": 4, "compression": "int2", "lr_compensation": True}
+_INT2 = {"period": 4, "compression": "int2"}
 NAMED_SETTINGS: dict[str, dict[str, object]] = {
     "local_sgd_int2": _INT2,
-    "overlap_local_sgd_int2": _INT2 | {"outer_optimizer": "delayed_average", "fragments": 4},
+    "overlap_local_sgd_int2": _INT2 | {"fragments": 4},
 }
 """The arguments for which a plan has a registered name."""
 
@@ -401,9 +401,7 @@ class Plan:
             settings = {
                 "period": self.choice.period,
                 "compression": self.compression,
-                "lr_compensation": True,  # the strategy finds out whether the optimizer needs it
                 "buffers": run.changing_bytes and like_ddp,
-                "outer_optimizer": self.overlaps and "delayed_average",
                 "fragments": self.overlaps and self.fragments,
                 "ranks_per_replica": self.ranks_per_replica > 1 and "node",
                 "save_distributed_checkpoint": self.save_distributed_checkpoint,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence, Set
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from copy import deepcopy
 from enum import Enum, auto
@@ -27,11 +27,14 @@ from lightning_sgd.strategies._averaging.displacement import SampledDisplacement
 WEIGHT = 0.1
 """Of a new ratio in the moving average."""
 
-INTERVAL = 16
-"""Rounds from one measurement to the next, if these serve only the closing message."""
-
 StartSums: TypeAlias = Callable[[list[float], int], Callable[[], tuple[list[float], int]]]
 """Starts to sum numbers over all ranks in a step. Its result returns the sums, and the number of replicas."""
+
+RAISE_IT = (
+    "An optimizer that normalizes its step, as Adam does, may need a higher learning rate than under DDP, by up to the "
+    "square root of the number of replicas."
+)
+"""The remedy where the compensation is not available."""
 
 LR, GRADIENT, DECAY = 1e-3, 1e-3, 0.5
 NUM_STEPS = 8  # RAdam normalizes from the sixth on
@@ -43,28 +46,33 @@ class ShorteningMeter:
     """The measurements of one round. Those of an exchange travel with the next, whose commit updates the factor.
 
     Args:
-        start_sums: ``None`` to measure rarely, and to keep the sums on this rank and its device.
+        start_sums: ``None`` if there are no other replicas.
+        is_needed: Tells whether any optimizer's steps are compensated, the same on all ranks.
 
     Attributes:
         factor: The moving average of the ratio, which is the same on all ranks.
         sums: This rank's argument of ``shortening``, since it was last sent.
-        displacement: Of the present round, if that has no origin and is measured.
+        displacements: By fragment, those of the present round, if that has no origin and is measured.
     """
 
-    def __init__(self, start_sums: StartSums | None) -> None:
+    def __init__(
+        self, start_sums: StartSums | None, is_needed: Callable[[], bool], num_fragments: int = 1
+    ) -> None:
         self._start_sums = start_sums
+        self._is_needed = is_needed
+        self._num_fragments = num_fragments
         self.reset()
 
     def reset(self, factor: float = 1.0, next_factor: float = 1.0) -> None:
         """Continue from the given factors, without measurements."""
-        self.factor, self.next_factor, self._num_rounds = factor, next_factor, 0
+        self.factor, self.next_factor = factor, next_factor
         self._receive: Callable[[], tuple[list[float], int]] | None = None
         self.discard()
 
     def discard(self) -> None:
         """Drop what this rank has measured and not sent."""
         self.sums: list[Tensor | float] = [0.0, 0.0]
-        self.displacement: SampledDisplacement | None = None
+        self.displacements: dict[int, SampledDisplacement] = {}
 
     def read(self) -> list[float]:
         """Copy the sums to the host."""
@@ -73,13 +81,12 @@ class ShorteningMeter:
 
     @property
     def is_measuring(self) -> bool:
-        """Whether the present exchange is measured."""
-        return self._start_sums is not None or self._num_rounds % INTERVAL == INTERVAL - 1
+        """Whether exchanges are measured."""
+        return self._start_sums is not None and self._is_needed()
 
     def start(self, step: int) -> None:
         """Send the sums, as an exchange starts; all ranks call this together."""
-        self._num_rounds += 1
-        if self._start_sums is not None:
+        if self._start_sums is not None and self.is_measuring:
             self._receive = self._start_sums(self.read(), step)
             self.sums = [0.0, 0.0]
 
@@ -91,41 +98,74 @@ class ShorteningMeter:
             change = (shortening(sums, num_replicas) or self.factor) - self.factor
             self.next_factor = min(self.factor + WEIGHT * change, math.sqrt(num_replicas))
 
+    def update(self) -> None:
+        """Let the sums that were sent take effect."""
+        self.wait()
+        self.factor = self.next_factor
+
+    def add(self, terms: Tensor) -> None:
+        """Count the ``products`` of a displacement."""
+        pairs = zip(terms, self.sums, strict=True)
+        self.sums = [x + (old.to(x) if isinstance(old, Tensor) else old) for x, old in pairs]
+
     @contextmanager
     def committing(
         self, params: Sequence[Tensor], own: Sequence[Tensor], origin: Sequence[Tensor]
     ) -> Iterator[None]:
         """Measure a block that moves the origin to the mean of the replicas' own weights, and update the factor."""
-        self.wait()
+        self.update()
         begins = sample(origin, params)
         ends = sample(own, params)
         yield
         means = sample(origin, params)
         for (dtype, begin), (_, end), (_, mean) in zip(begins, ends, means, strict=True):
             moved = end - begin.to(dtype)  # the parameters began rounded
-            self._add(products(moved, mean - begin))
-        self.factor = self.next_factor
+            self.add(products(moved, mean - begin))
 
-    def begin_round(self, params: Sequence[Tensor]) -> None:
-        """Begin a round without an origin, at parameters that are equal on all replicas."""
-        self.displacement = SampledDisplacement(params) if self.is_measuring else None
+    # Rounds without an origin.
 
-    def mixing(self) -> AbstractContextManager[None]:
+    def begin(self, params: Sequence[Tensor]) -> None:
+        """Begin to measure parameters that are equal on all replicas, unless a measurement is under way."""
+        if not self.displacements:
+            for fragment in range(self._num_fragments):
+                self._begin_round(params, fragment)
+
+    def _begin_round(self, params: Sequence[Tensor], fragment: int) -> None:
+        if self.is_measuring:
+            self.displacements[fragment] = SampledDisplacement(
+                params, fragment, self._num_fragments
+            )
+
+    def mixing(self, fragment: int = 0) -> AbstractContextManager[None]:
         """Leave out of this rank's displacement what a block adds from other replicas."""
-        return nullcontext() if self.displacement is None else self.displacement.mixing()
+        displacement = self.displacements.get(fragment)
+        return nullcontext() if displacement is None else displacement.mixing()
 
-    def end_round(self, params: Sequence[Tensor]) -> None:
-        """Measure such a round after its global average, update the factor, and begin the next."""
-        self.wait()
-        if self.displacement is not None:
-            for each in self.displacement.products():
-                self._add(each)
-        self.factor = self.next_factor
-        self.begin_round(params)
+    def end_round(self, params: Sequence[Tensor], fragment: int = 0) -> None:
+        """Measure a round after its global average, update the factor, and begin the next."""
+        self.update()
+        if (displacement := self.displacements.pop(fragment, None)) is not None:
+            for terms in displacement.products():
+                self.add(terms)
+        self._begin_round(params, fragment)
 
-    def _add(self, terms: Tensor) -> None:
-        pairs = zip(terms, self.sums, strict=True)
-        self.sums = [x + (old.to(x) if isinstance(old, Tensor) else old) for x, old in pairs]
+    def restrict(self, kept: Set[Tensor], listed: Sequence[Tensor]) -> None:
+        """Leave other parameters out of the present round, or drop it if the optimizer no longer lists them."""
+        self.displacements = {k: x for k, x in self.displacements.items() if x.is_among(listed)}
+        for displacement in self.displacements.values():
+            displacement.restrict(kept)
+
+    def saved_samples(self, listed: Sequence[Tensor]) -> list[dict[str, Any] | None]:
+        """Return the state of each fragment's displacement, for parameters that are among ``listed``."""
+        displacements = map(self.displacements.get, range(self._num_fragments))
+        return [None if x is None else x.state_dict(listed) for x in displacements]
+
+    def load_samples(self, states: Iterator[Any], listed: Sequence[Tensor]) -> None:
+        """Take and restore the entries of :meth:`saved_samples`."""
+        count = self._num_fragments
+        for fragment, state in zip(range(count), states, strict=False):
+            if state and (restored := SampledDisplacement.restore(state, listed, fragment, count)):
+                self.displacements[fragment] = restored
 
 
 class Kind(Enum):
@@ -157,21 +197,13 @@ def innermost(optimizer: Optimizer) -> Optimizer:
     return optimizer
 
 
-def probe(
-    optimizer: Optimizer, *, cls: type[Optimizer] | None = None, max_groups: int | None = None
-) -> list[Kind]:
-    """Return the kind of step of each parameter group; the optimizer and the random generators stay as they are.
-
-    Args:
-        cls: The class that takes the trial steps. Default: that of the optimizer.
-        max_groups: Number of leading groups to probe. Default: all.
-    """
+def probe(optimizer: Optimizer) -> list[Kind]:
+    """Return the kind of step of each parameter group; the optimizer and the random generators stay as they are."""
     optimizer = innermost(optimizer)
-    cls = cls or type(optimizer)
     variants: list[dict[str, float]] = [{}, {"scale": 10}, {"factor": 2}, {"decay": DECAY}]
     # A constructor may take anything, such as a model. It runs only if the step needs it, as Adagrad's does.
     # Some fused optimizers run only on the device of the parameters.
-    groups = optimizer.param_groups[:max_groups]
+    groups = optimizer.param_groups
     failure = None
     if any(group.get("lr") is None for group in groups):
         raise ProbeError("its `lr` is None. Set it, for Adafactor with `relative_step=False`")
@@ -179,7 +211,7 @@ def probe(
     for device, build in product(dict.fromkeys(devices), [_copy_attributes, _construct]):
         with random_states_kept([device]), warnings.catch_warnings(), torch.device("cpu"):
             warnings.simplefilter("ignore")
-            run = partial(_last_steps, optimizer, groups, partial(build, cls), device)
+            run = partial(_last_steps, optimizer, groups, partial(build, type(optimizer)), device)
             decaying = Kind.NORMALIZED_WITH_DECAY
             try:
                 runs = [run(**each) for each in variants]
@@ -280,10 +312,19 @@ def _pattern(shape: torch.Size, seed: int) -> Tensor:
 
 
 class ScaledStep:
-    """Scales the steps of one optimizer."""
+    """Scales the steps of one optimizer.
 
-    def __init__(self, optimizer: Optimizer) -> None:
+    Args:
+        warns: Whether to warn if the optimizer cannot be probed.
+
+    Attributes:
+        failure: Why the last probe has failed; empty if it has not.
+    """
+
+    def __init__(self, optimizer: Optimizer, *, warns: bool = True) -> None:
         self.optimizer = optimizer
+        self.failure = ""
+        self._warns = warns
         self._kinds: list[Kind] = []
         self._lrs: dict[tuple[int, torch.device], Tensor] = {}
 
@@ -294,11 +335,12 @@ class ScaledStep:
                 self._kinds = probe(self.optimizer)
             except ProbeError as error:
                 self._kinds = [Kind.PROPORTIONAL] * num_groups
-                warn_no_effect(
-                    f"`lr_compensation` has no effect on {type(self.optimizer).__name__}, because {error}. "
-                    "Without the compensation, an optimizer that normalizes its step as Adam does needs a higher "
-                    "learning rate, by up to the square root of the number of replicas."
-                )
+                self.failure = str(error)
+                if self._warns:
+                    name = type(self.optimizer).__name__
+                    warn_no_effect(
+                        f"`lr_compensation` has no effect on {name}, because {error}. {RAISE_IT}"
+                    )
         return self._kinds
 
     def normalizes(self) -> bool:

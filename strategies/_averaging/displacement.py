@@ -12,6 +12,7 @@ from torch import Tensor
 
 from lightning_sgd.functional.distributed.flat_buffers import elements
 from lightning_sgd.functional.distributed.lr_compensation import StridedSample, products, sample
+from lightning_sgd.functional.distributed.outer_optimizer import fragment_of
 from lightning_sgd.strategies._weights.parameters import copy_all_, positions
 
 
@@ -22,11 +23,13 @@ class SampledDisplacement:
     the mean of what their own steps moved, and this rank's part is that change less what the exchanges added.
 
     Args:
-        params: Parameters that are equal on all replicas now.
+        params: Parameters whose ``fragment`` is equal on all replicas now.
     """
 
-    def __init__(self, params: Sequence[Tensor]) -> None:
+    def __init__(self, params: Sequence[Tensor], fragment: int = 0, num_fragments: int = 1) -> None:
         self._params = list(params)
+        self._fragment = fragment
+        self._num_fragments = num_fragments
         self._addresses: list[int] = []
         self._coordinates: StridedSample | None = None
         self._begin = self._read()
@@ -36,9 +39,16 @@ class SampledDisplacement:
     def _read(self) -> list[Tensor]:
         addresses = [elements(x).data_ptr() for x in self._params]
         if self._coordinates is None or addresses != self._addresses:
-            self._coordinates = StridedSample(self._params, self._params)
+            self._coordinates = StridedSample(self._parts(), self._params)
             self._addresses = addresses
         return [x for _, x in self._coordinates.read()]
+
+    def _parts(self) -> list[Tensor]:
+        return [fragment_of(x, self._fragment, self._num_fragments) for x in self._params]
+
+    def begin_at(self, parts: Sequence[Tensor]) -> None:
+        """Measure from earlier values of the fragment."""
+        self._begin = [x for _, x in sample(parts, self._params)]
 
     def release(self) -> None:
         """Stop holding the memory of the parameters, until they are read again."""
@@ -56,11 +66,14 @@ class SampledDisplacement:
         if addresses != self._addresses:
             self.release()
 
+    def is_among(self, listed: Sequence[Tensor]) -> bool:
+        """Tell whether all its parameters are among these, as :meth:`state_dict` requires."""
+        return set(listed).issuperset(self._params)
+
     def restrict(self, kept: Set[Tensor]) -> None:
         """Leave all other parameters out of the measurement, because they were averaged when they were frozen."""
         marks = []
-        for param in self._params:
-            local = elements(param)
+        for param, local in zip(self._params, map(elements, self._parts()), strict=True):
             mark = 0.0 if param in kept else math.nan  # which `products` skips
             marks.append(local.new_full((), mark).expand_as(local))
         for mixed, (_, marked) in zip(self._mixed, sample(marks, self._params), strict=True):
@@ -78,10 +91,11 @@ class SampledDisplacement:
 
     @classmethod
     def restore(
-        cls, state: Mapping[str, Any], listed: Sequence[Tensor]
+        cls, state: Mapping[str, Any], listed: Sequence[Tensor], fragment: int, num_fragments: int
     ) -> SampledDisplacement | None:
         """Continue from :meth:`state_dict`; ``None`` if the saved samples have other shapes."""
-        restored = cls([listed[i] for i in state["positions"] if i < len(listed)])
+        params = [listed[i] for i in state["positions"] if i < len(listed)]
+        restored = cls(params, fragment, num_fragments)
         samples = restored._begin + restored._mixed
         if [x.shape for x in samples] != [x.shape for x in state["samples"]]:
             return None

@@ -29,7 +29,7 @@ from lightning_sgd.strategies._weights.hook_edits import combine_, discrete_tens
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters, state_tensors
 
 BufferPolicy: TypeAlias = Literal["average", "local", "rank0"]
-OptimizerStatePolicy: TypeAlias = Literal["keep", "reset", "average"]
+OptimizerStatePolicy: TypeAlias = Literal["match", "keep", "reset", "average"]
 
 
 class MeanModel(CommonModel):

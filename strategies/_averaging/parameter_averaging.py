@@ -22,36 +22,29 @@ from lightning_sgd._inputs.validation import (
 )
 from lightning_sgd._lightning.loops import skips_backward
 from lightning_sgd._planning.round_costs import MAX_PRODUCT, MIN_REPLICAS, advised_periods
+from lightning_sgd._run._message import detail
 from lightning_sgd._run.finding import Finding
-from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
 from lightning_sgd.functional.distributed.local_sgd import PeriodSchedule
-from lightning_sgd.functional.distributed.lr_compensation import shortening
 from lightning_sgd.functional.distributed.outer_optimizer import (
     MakeOptimizer,
     OuterOptimizerName,
     describe_outer_step,
     due_fragments,
-    may_lengthen_steps,
     read_outer_optimizer,
 )
 from lightning_sgd.functional.distributed.quantization import Compression
 from lightning_sgd.functional.distributed.traffic import PeakBytes
-from lightning_sgd.strategies._averaging.compensation import ScaledStep
+from lightning_sgd.strategies._averaging.choices import Auto, SavedRun, saved_run
+from lightning_sgd.strategies._averaging.compensation import RAISE_IT, ScaledStep
 from lightning_sgd.strategies._averaging.drift_correction import UserClipping
-from lightning_sgd.strategies._averaging.lr_advice import (
-    RAISE_IT,
-    Steps,
-    advise_of_factor,
-    advise_of_short_steps,
-    classify,
-)
 from lightning_sgd.strategies._averaging.mean_model import (
     BufferPolicy,
     MeanModel,
     OptimizerStatePolicy,
 )
+from lightning_sgd.strategies._averaging.moment_matching import MomentMatching, second_moments
 from lightning_sgd.strategies._averaging.rounds import Rounds, RoundSettings, refuse_on_shards
 from lightning_sgd.strategies._checkpoints import contents
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
@@ -82,14 +75,19 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     Args:
         buffers: What happens to buffers when models are averaged.
         optimizer_state: What happens to each rank's optimizer state in a round.
+        lr_compensation: Whether to lengthen normalized steps by as much as averaging shortens them.
         **settings: Those of the base class.
+
+    Attributes:
+        state_policy: The ``optimizer_state`` of this run; :meth:`choose` decides it if the argument is ``auto``.
+        lr_compensation: Likewise.
     """
 
     common_model: MeanModel | None
     compression: Compression | None = None
     make_outer: MakeOptimizer | None = None
     drift_correction = False
-    _compensates = False  # for the shortening that the rounds measure
+    period: int | dict[int, int] | None
     _has_changed = False  # whether this step has frozen or unfrozen a layer
     _clipping: UserClipping | None = None
     warmup_steps = 0
@@ -99,30 +97,50 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     against_sync_batchnorm = "That suffices: the running statistics are averaged by default."
 
     def __init__(
-        self, *, buffers: BufferPolicy, optimizer_state: OptimizerStatePolicy, **settings: Any
+        self,
+        *,
+        buffers: BufferPolicy,
+        optimizer_state: OptimizerStatePolicy | Auto,
+        lr_compensation: bool | Auto,
+        **settings: Any,
     ) -> None:
         super().__init__(**settings)
         expect_one_of(buffers, BufferPolicy, "buffers", "The default is 'average'.")
-        remedy = "The default is 'keep'."
-        expect_one_of(optimizer_state, OptimizerStatePolicy, "optimizer_state", remedy)
-        self.buffer_policy, self.state_policy = buffers, optimizer_state
+        remedy = "The default is 'auto'."
+        expect_one_of(optimizer_state, OptimizerStatePolicy | Auto, "optimizer_state", remedy)
+        is_valid = isinstance(lr_compensation, bool) or lr_compensation == "auto"
+        remedy = "Write True and False without quotes."
+        expect(is_valid, "lr_compensation", "True, False or 'auto'", lr_compensation, remedy)
+        given = {"optimizer_state": optimizer_state, "lr_compensation": lr_compensation}
+        self._automatic = {name for name, value in given.items() if value == "auto"}
+        self.buffer_policy = buffers
+        self.state_policy: OptimizerStatePolicy = (
+            "keep" if optimizer_state == "auto" else optimizer_state
+        )
+        self.lr_compensation = lr_compensation is True
         self._rounds, self._peak_bytes = Rounds([], RoundSettings()), PeakBytes()
+        self._scaled_steps: dict[OptimizerParameters, ScaledStep] = {}
 
     def _set_rounds(
         self,
-        period: int | Mapping[int, int] | None,
+        period: int | dict[int, int] | None,
         outer: OuterOptimizerName | MakeOptimizer,
         outer_lr: float | None,
         fragments: int,
         compression: Compression | None,
     ) -> None:
-        self.schedule, self.make_outer = (
-            PeriodSchedule(period),
-            read_outer_optimizer(outer, outer_lr),
-        )
+        self.make_outer = read_outer_optimizer(outer, outer_lr)
+        if self.make_outer is not None and self.lr_compensation:
+            self.lr_compensation = False
+            warn_no_effect(
+                "`lr_compensation` has no effect with an outer optimizer, which does not reduce the effective "
+                "learning rate."
+            )
         if outer_lr is not None and outer not in ("nesterov", "adam"):
             warn_no_effect("`outer_lr` applies only to 'nesterov' and 'adam'; remove it.")
         expect_whole(fragments, 1, "fragments", "The default is 1.")
+        self.outer_lr, self.fragments, self.compression = outer_lr, fragments, compression
+        self._set_period(period)
         if compression is not None:
             remedy = "Omit it to send 32 bits per weight."
             expect_one_of(compression, Compression, "compression", remedy)
@@ -134,8 +152,11 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         remedy = "Raise the period, or lower the number of fragments."
         fits = fragments == 1 or (isinstance(period, int) and fragments <= period)
         expect(fits, "fragments", "1, or at most `period` if that is constant", fragments, remedy)
-        self.outer_lr, self.fragments, self.compression = outer_lr, fragments, compression
-        self._longest_period = longest_period(self.schedule, fragments)
+
+    def _set_period(self, period: int | dict[int, int] | None) -> None:
+        self.period = period
+        self.schedule = PeriodSchedule(period)
+        self._longest_period = longest_period(self.schedule, self.fragments)
 
     def _due_fragment(self, replica: OptimizerParameters) -> int | None:
         """Return the fragment whose period has ended with this step, if any."""
@@ -155,12 +176,47 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         outer = "" if self.make_outer is None else f", then {describe_outer_step(self.make_outer)}"
         return f"averaged every {every}{self._describe_exchange()}{outer}"
 
-    def _set_drift_correction(self, is_on: bool, period: object) -> None:
+    def _set_drift_correction(self, is_on: bool) -> None:
         expect_switch(is_on, "drift_correction")
-        remedy = "Corrections are exchanged when models are averaged. Set a period, such as 8."
-        is_possible = period is not None or not is_on
-        expect(is_possible, "drift_correction", "false without a period", is_on, remedy)
         self.drift_correction = is_on
+
+    def _expect_period(self) -> None:
+        """Reject what acts at the end of a period, if there is none."""
+        if self.period is not None:
+            return
+        remedy = "It acts when all models are averaged. Set a period, such as 4."
+        for name in "drift_correction", "lr_compensation":
+            expect(not getattr(self, name), name, "false without a period", True, remedy)
+        is_matched = self.state_policy == "match"
+        expect(not is_matched, "optimizer_state", "'keep' without a period", "match", remedy)
+
+    # Arguments that are `auto`.
+
+    def choose(self, checkpoint: Mapping[str, Any] | None) -> None:
+        """Keep the choices of a run of this strategy that is resumed, and otherwise make new ones."""
+        saved = None if checkpoint is None else saved_run(checkpoint)
+        self._choose(saved if saved is not None and self._continues(saved) else None)
+
+    def _continues(self, saved: SavedRun) -> bool:
+        # Earlier releases left no trace of the compensation on a single replica.
+        is_known = saved.has_choices or saved.num_replicas > 1 or self.num_replicas == 1
+        return is_known and self._has_written(saved)
+
+    def _has_written(self, saved: SavedRun) -> bool:
+        return saved.own.keys() >= set(self.own_keys)
+
+    def _choose(self, saved: SavedRun | None) -> None:
+        choices = {} if saved is None else saved.choices
+        has_rounds = self.period is not None
+        if "optimizer_state" in self._automatic:
+            self.state_policy = choices.get("optimizer_state", "match" if has_rounds else "keep")
+        if "lr_compensation" in self._automatic:
+            is_possible = has_rounds and self.make_outer is None
+            self.lr_compensation = is_possible and choices.get("lr_compensation", True)
+
+    def _choices(self) -> dict[str, Any]:
+        """Return what :meth:`choose` reads from a checkpoint."""
+        return {"lr_compensation": self.lr_compensation, "optimizer_state": self.state_policy}
 
     def model_to_average(self, replica: OptimizerParameters) -> Sequence[Tensor] | None:
         """Return this rank's model as it enters the common model; ``None`` for the parameters themselves."""
@@ -220,9 +276,8 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             compression=self.compression,
             drift_correction=self.drift_correction,
             in_background=self.in_background,
-            start_sums=self.exchange.start_sums
-            if self.exchange and self._is_compensating
-            else None,
+            start_sums=self.exchange.start_sums if self.exchange and self._peers else None,
+            is_measured=self._is_measured,
             module=self._module if self.is_global_zero else None,
         )
 
@@ -297,7 +352,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
 
     def on_train_start(self) -> None:
         """Say if the period is too long or a further ``fit`` starts the method anew, and write the start message."""
-        if self._compensates and self.num_replicas > MIN_REPLICAS:
+        if self.num_replicas > MIN_REPLICAS and self._is_measured():
             self._warn_of_long_period()
         trainer, has_outer = self._trainer, self.make_outer is not None
         if (
@@ -338,12 +393,14 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         if self._layout.is_sharded:
             refuse_on_shards(self.make_outer)
         self._rounds, self._peak_bytes = self._make_rounds(), PeakBytes()
-        self._scaled_steps: dict[OptimizerParameters, ScaledStep] = {}
+        if self.state_policy == "match" and self._peers is not None:
+            self._rounds.matchings = [self._make_matching(x, self._peers) for x in self.replicas]
+        self._scaled_steps = {}
         step, self._clipping = self._phases, None
         if self._rounds.corrections:
             self._clipping = UserClipping(step, self._trainer, self.warmup_steps)
         step.join(Phase.BEFORE_UPDATE, self._follow_origins)
-        if self._is_compensating:
+        if self.num_replicas > 1:
             # A checkpoint may be of more replicas.
             self._largest_factor = math.sqrt(self.num_replicas)
             step.join(Phase.UPDATE, self._compensate)
@@ -351,10 +408,22 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             step.join(Phase.BATCH_START, self._defer_joint_round)
             step.join(Phase.AFTER_TRAINING_STEP, self._run_joint_round)
 
+    def _make_matching(self, replica: OptimizerParameters, peers: Collectives) -> MomentMatching:
+        return MomentMatching(
+            replica,
+            peers,
+            self._layout.inside,
+            is_sharded=self._layout.is_sharded,
+            is_compressed=self.compression is not None,
+            is_delayed=any(each.is_delayed for each in self._rounds),
+        )
+
     def take_over(self, replica: OptimizerParameters) -> None:
         """Watch the first steps of an optimizer for master weights, and for updates that it sends to other ranks."""
         name, step = type(self).__name__, self._phases
-        self._scaled_steps[replica] = ScaledStep(replica.optimizer)
+        # The start message says why the automatic setting leaves out one of the first optimizers.
+        is_announced = "lr_compensation" in self._automatic and not self._is_running
+        self._scaled_steps[replica] = ScaledStep(replica.optimizer, warns=not is_announced)
         if self._overwrites_weights and self.is_global_zero:
             copies = MasterWeightCheck(name, combines_state=self._combines_state)
             step.join(Phase.AFTER_UPDATE, copies.compare, replica)
@@ -402,15 +471,23 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         """Free the buffers."""
         self._clipping = None
         for meter in self._rounds.meters:
-            if meter.displacement is not None:
-                meter.displacement.release()
+            for displacement in meter.displacements.values():
+                displacement.release()
         super().teardown()
+
+    def finalize(self) -> None:
+        """Leave the mean on every rank. A run that resumes from it begins a new measurement."""
+        super().finalize()
+        for meter in self._rounds.meters:
+            meter.displacements = {}
 
     def follow_parameters(self, replica: OptimizerParameters) -> None:
         """Follow frozen and unfrozen layers, and check that all ranks do: rounds need equally long buffers."""
         before = replica.tensors
         replica.update()
         self._has_changed = replica.tensors is not before
+        if self._has_changed:
+            self._rounds.restrict_measurements(replica)
         if self._layout.is_sharded and replica.tensors is not before:
             refuse_other_shards(self._module, self._layout.mesh, type(self).__name__)
         if self.common_model is None or (roll_call := self.common_model.roll_call) is None:
@@ -442,65 +519,80 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
 
     # Compensation of the learning rate.
 
-    def _set_lr_compensation(self, is_on: bool, *, has_outer: bool) -> None:
-        expect_switch(is_on, "lr_compensation")
-        if is_on and has_outer:
-            warn_no_effect(
-                "`lr_compensation` has no effect with an outer optimizer, which does not reduce the effective "
-                "learning rate."
-            )
-        self.lr_compensation = self._compensates = is_on and not has_outer
+    def compensates(self) -> bool:
+        """Tell whether any optimizer's steps are scaled."""
+        return self._is_measured()
 
     @property
-    def _is_compensating(self) -> bool:
-        return self._compensates and self.num_replicas > 1
+    def _uses_measured_factor(self) -> bool:
+        return self.lr_compensation and self.num_replicas > 1
+
+    def _is_measured(self) -> bool:
+        """Tell whether an optimizer needs the factor. Under SGD, nothing is sampled or sent for it."""
+        steps = self._scaled_steps.values()
+        return self._uses_measured_factor and any(each.normalizes() for each in steps)
 
     def _lr_factor(self, replica: OptimizerParameters) -> float:
         return min(self._rounds.meter_of(replica).factor, self._largest_factor)
 
     def _compensate(self, replica: OptimizerParameters) -> None:
+        if not self._is_measured():
+            return
+        if replica.is_shared and replica.num_steps >= self.warmup_steps:
+            self._rounds.begin_measurement(replica)
         scaled = self._scaled_steps[replica]
         self._phases.scope.callback(scaled.scale(self._lr_factor(replica), scaled.kinds()))
 
+    def _reports_factor(self) -> bool:
+        """Tell whether the factor is applied, or was asked for."""
+        is_requested = self._uses_measured_factor and "lr_compensation" not in self._automatic
+        return is_requested or self._is_measured()
+
     def _describe_compensation(self) -> str:
-        if not self._is_compensating:
+        if not self._reports_factor():
             return ""
         decisions = dict.fromkeys(each.describe() for each in self._scaled_steps.values())
         return f"learning rate {', '.join(decisions)}; "
 
     def _introduction(self) -> str:
         # First, because a long start message is cut.
-        return self._describe_compensation() + super()._introduction()
-
-    def _remedy_for_short_steps(self) -> str:
-        """Say how to keep DDP's learning rate, to continue "To compensate, …"."""
-        return RAISE_IT
+        introduction = self._describe_compensation() + super()._introduction()
+        is_matched = any(second_moments(each.replica) for each in self._rounds.matchings)
+        return introduction + detail("; second moments are matched") if is_matched else introduction
 
     def _opening_advice(self) -> list[Finding]:
-        if self._compensates or self.num_replicas == 1 or not self.is_global_zero:
+        """Say why the automatic setting does not compensate an optimizer that may need it; a collective."""
+        if "lr_compensation" not in self._automatic or self.num_replicas == 1:
             return []
-        # The user's function that builds the outer optimizer may draw random numbers.
-        with random_states_kept([self.root_device]):
-            if self.make_outer is not None and may_lengthen_steps(self.make_outer):
-                return []
-        return advise_of_short_steps(self.optimizers, self._remedy_for_short_steps())
+        for scaled in self._scaled_steps.values():
+            if (scaled.normalizes() and not self.lr_compensation) or scaled.failure:
+                reason, action = self._why_uncompensated(scaled)
+                name = type(scaled.optimizer).__name__
+                # No warning, since the learning rate may have been tuned for this strategy.
+                finding = Finding(
+                    severity="info",
+                    code="shortened_steps",
+                    summary=f"the learning rate of {name} is not compensated for averaging, because {reason}.",
+                    action=action,
+                )
+                return [finding]
+        return []
+
+    def _why_uncompensated(self, scaled: ScaledStep) -> tuple[str, str | None]:
+        """Return the reason, and the remedy if there is one."""
+        if self.make_outer is not None:
+            return "the outer optimizer sets the length of the steps", None
+        if scaled.failure:
+            return scaled.failure, RAISE_IT
+        if self.period is None:
+            return "the factor is measured at the end of a period", "Set a `period` to keep DDP's."
+        return "the checkpoint was trained without it", "Pass `lr_compensation=True` to turn it on."
 
     def _compensation_metrics(self) -> dict[str, float]:
-        if not self._is_compensating:
+        if not self._reports_factor():
             return {}
         factors = [self._lr_factor(x) for x in self.replicas if self._scaled_steps[x].normalizes()]
         return {"comm/lr_factor": max(factors, default=1.0)}
-
-    def _advise_compensation(self) -> list[Finding]:
-        """Give the factor for the closing message, if the compensation is off and would have mattered."""
-        for each in () if self._compensates or not self.is_global_zero else self._rounds:
-            factor = shortening(each.meter.read(), self.num_replicas)
-            if factor and factor >= 1.2 and classify(each.replica.optimizer) is Steps.NORMALIZED:
-                return [advise_of_factor(factor)]
-        return []
-
-    def _make_findings(self) -> list[Finding]:
-        return super()._make_findings() + self._advise_compensation()
 
     # Checkpoints.
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import torch
 from lightning.pytorch.utilities import rank_zero_warn
@@ -16,7 +16,12 @@ from torch import Tensor, nn
 
 from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd._tensors.devices import to_host
-from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, elements, same_tensors
+from lightning_sgd.functional.distributed.flat_buffers import (
+    FlatBuffers,
+    elements,
+    same_tensors,
+    unique,
+)
 from lightning_sgd.functional.distributed.outer_optimizer import (
     MakeOptimizer,
     OuterOptimizer,
@@ -30,6 +35,7 @@ from lightning_sgd.functional.distributed.quantization import (
 )
 from lightning_sgd.strategies._averaging.compensation import ShorteningMeter, StartSums
 from lightning_sgd.strategies._averaging.drift_correction import DriftCorrection
+from lightning_sgd.strategies._averaging.moment_matching import MomentMatching
 from lightning_sgd.strategies._averaging.round_means import (
     Mean,
     PackedMean,
@@ -56,7 +62,8 @@ class RoundSettings:
         make_outer: Builds the outer optimizer; ``None`` for an average.
         is_elastic: Whether peers are connected only in a round, and need the origin to recover.
         in_background: Whether training continues during an exchange.
-        start_sums: Shares the measurements for the compensation of the learning rate; ``None`` without it.
+        start_sums: Shares the measurements for the compensation of the learning rate; ``None`` on one replica.
+        is_measured: Tells whether the compensation needs them.
         module: Names the parameters in warnings; ``None`` on ranks that give none.
     """
 
@@ -69,7 +76,12 @@ class RoundSettings:
     is_elastic: bool = False
     in_background: bool = False
     start_sums: StartSums | None = None
+    is_measured: Callable[[], bool] = bool
     module: nn.Module | None = None
+
+    def make_meter(self) -> ShorteningMeter:
+        """Create the meter of a round."""
+        return ShorteningMeter(self.start_sums, self.is_measured, self.num_fragments)
 
 
 class Round:
@@ -93,9 +105,9 @@ class Round:
             self.feedback = [ErrorFeedback(FORMATS[compression]) for _ in range(self.num_fragments)]
         self._uses_origin = make is not None or bool(self.feedback) or self.is_delayed
         self.origin: OuterOptimizer | None = None
-        if self._uses_origin or settings.is_elastic or settings.start_sums:
+        if self._uses_origin or settings.is_elastic:
             self.origin = OuterOptimizer(make, self.num_fragments)
-        self.tensors, self.meter = replica.tensors, ShorteningMeter(settings.start_sums)
+        self.tensors, self.meter = replica.tensors, settings.make_meter()
         self._moved: dict[int, Tensor | None] = {}
         self._began_finite: bool | None = None
         self._check: FewBitsCheck | None = None
@@ -139,7 +151,6 @@ class Round:
         """Average other parameters from now on; origin and error feedback follow them in :meth:`begin_step`."""
         self.wait()
         self.tensors = tensors
-        self.meter.displacement = None
         if self._check is not None:
             self._check.follow(tensors)
 
@@ -147,7 +158,6 @@ class Round:
         """Begin anew at the present values of some parameters."""
         self.wait()
         tensors = self.tensors
-        self.meter.displacement = None
         kept = [tensor for tensor in tensors if tensor not in reloaded]
         if self.origin is None or not self.origin.weights or len(kept) == len(tensors):
             return
@@ -180,7 +190,7 @@ class Round:
 
     def stage(self, fragment: int) -> Callable[[], None]:
         """Average a fragment, and return what commits the mean. Until then, only the error feedback has changed."""
-        self._start_meter()
+        self.meter.start(self.replica.num_steps)
         flat = self._buffers(fragment)
         flat.pack()
         mean = self._start(flat, fragment)
@@ -188,7 +198,9 @@ class Round:
 
         def commit() -> None:
             if self.origin is None:
-                flat.unpack()
+                with self.meter.mixing(fragment):
+                    flat.unpack()
+                self.meter.end_round(self.tensors, fragment)
                 return
             with self._measuring(self.tensors, self._parts(self.tensors, fragment), fragment):
                 self._move_origin(self.tensors, mean, fragment)
@@ -198,10 +210,6 @@ class Round:
 
     def wait(self) -> None:
         """Wait for the exchanges in the background; the parameters stay as they are."""
-
-    def _start_meter(self) -> None:
-        if self.settings.make_outer is None and self.settings.peers is not None:
-            self.meter.start(self.replica.num_steps)
 
     def _measuring(
         self, tensors: Sequence[Tensor], own: Sequence[Tensor], fragment: int
@@ -262,7 +270,16 @@ class Round:
     def load_state_dict(self, state: Mapping[str, Any]) -> bool:
         """Restore :meth:`state_dict`, and tell whether all of it could be used."""
         self._began_finite = None
-        return self.origin is None or self.origin.load_state_dict(self.tensors, state)
+        if self.origin is not None:
+            return self.origin.load_state_dict(self.tensors, state)
+        if state and self.meter.is_measuring:
+            # The saved round was measured from its origin.
+            origin = OuterOptimizer(None, self.num_fragments)
+            origin.load_state_dict(self.tensors, state)
+            self.meter.begin(self.tensors)
+            for fragment, displacement in self.meter.displacements.items():
+                displacement.begin_at(origin.fragment(self.tensors, fragment))
+        return True
 
     def own_states(self) -> list[Any]:
         """Return what this rank keeps between two boundaries; equally many entries in every round."""
@@ -272,8 +289,21 @@ class Round:
         """Take and restore the entries of :meth:`own_states`, after the rest; all ranks call this together."""
 
 
+class _Measured(NamedTuple):
+    """A meter, the parameters that it measures, and the optimizers that hold them."""
+
+    meter: ShorteningMeter
+    tensors: list[Tensor]
+    replicas: Sequence[OptimizerParameters]
+
+    @property
+    def listed(self) -> list[Tensor]:
+        """All parameters of these optimizers."""
+        return unique([x for replica in self.replicas for x in replica.listed])
+
+
 class Rounds:
-    """The rounds and drift corrections of a rank, one of each per optimizer.
+    """The rounds, drift corrections and matchings of second moments of a rank, one of each per optimizer.
 
     A parameter belongs to one round. Those that several optimizers hold have a joint one, which is due whenever one of
     theirs is. It waits for the end of the batch, so that it follows the steps of all of them.
@@ -282,6 +312,7 @@ class Rounds:
         kind: The class of the rounds; ``None`` for a method that averages by itself.
 
     Attributes:
+        matchings: Empty unless the strategy has added them.
         is_in_batch: Whether :meth:`synchronize_joint` will be called at the end of the batch.
         has_origin: Whether the rounds keep the weights at which they began, as :class:`Round` has decided.
         has_state: Whether a boundary depends on more than the present weights.
@@ -306,8 +337,9 @@ class Rounds:
             for replica in replicas:
                 replica.on_change.append(self._assign)
         self._bare_meters: list[ShorteningMeter] = []  # of a method that averages by itself
-        if kind is None and settings.start_sums:
-            self._bare_meters = [ShorteningMeter(settings.start_sums) for _ in replicas]
+        if kind is None:
+            self._bare_meters = [settings.make_meter() for _ in replicas]
+        self.matchings: list[MomentMatching] = []
         self.corrections = [
             DriftCorrection(peers, replica)
             for replica in replicas
@@ -340,16 +372,56 @@ class Rounds:
         return len(self._own[replica.index].tensors) < len(replica.tensors)
 
     @property
+    def _measured(self) -> list[_Measured]:
+        """One for each optimizer, and last that of the joint round if it has parameters."""
+        if self._bare_meters:
+            pairs = zip(self._bare_meters, self.replicas, strict=True)
+            return [_Measured(meter, replica.tensors, [replica]) for meter, replica in pairs]
+        return [
+            _Measured(x.meter, x.tensors, self.replicas if x is self._joint else [x.replica])
+            for x in self
+        ]
+
+    def _measured_for(self, replica: OptimizerParameters) -> _Measured:
+        """Return that of an optimizer's own round, or of the joint one if that has all of its parameters."""
+        measured = self._measured
+        own = measured[replica.index]
+        return measured[-1] if replica.tensors and not own.tensors else own
+
+    @property
     def meters(self) -> list[ShorteningMeter]:
-        """Those of all rounds; without rounds, one for each optimizer if its learning rate is compensated."""
-        return self._bare_meters or [each.meter for each in self]
+        """Those of all rounds; without rounds, one for each optimizer."""
+        return [each.meter for each in self._measured]
 
     def meter_of(self, replica: OptimizerParameters) -> ShorteningMeter:
-        """Return the meter of an optimizer's own round, or of the joint one if that has all of its parameters."""
-        if self._bare_meters:
-            return self._bare_meters[replica.index]
-        own = self._own[replica.index]
-        return (own if own.tensors else self._joint or own).meter
+        """Return the meter that has the factor of an optimizer."""
+        return self._measured_for(replica).meter
+
+    def begin_measurement(self, replica: OptimizerParameters) -> None:
+        """Begin to measure an optimizer's steps from weights that are equal on all replicas, if no origin does."""
+        if not self.has_origin:
+            measured = self._measured_for(replica)
+            measured.meter.begin(measured.tensors)
+
+    def restrict_measurements(self, replica: OptimizerParameters) -> None:
+        """Leave layers that an optimizer has frozen or unfrozen out of the measurement of the present round."""
+        for each in self._measured:
+            if replica.is_shared and replica in each.replicas:
+                each.meter.displacements = {}  # the update begins a new one
+            each.meter.restrict(set(each.tensors), each.listed)
+
+    @contextmanager
+    def measuring(self, replica: OptimizerParameters, *, is_global: bool) -> Iterator[None]:
+        """Measure a block in which a strategy mixes an optimizer's parameters by itself, or averages them globally."""
+        meter, tensors, _ = self._measured_for(replica)
+        if is_global:
+            meter.start(replica.num_steps)
+        with ExitStack() as measurements:
+            for each in self.meters:  # optimizers may share parameters
+                measurements.enter_context(each.mixing())
+            yield
+        if is_global:
+            meter.end_round(tensors)
 
     @property
     def have_begun(self) -> bool:
@@ -417,10 +489,17 @@ class Rounds:
         if self.corrections:
             self.corrections[replica.index].update()
 
+    def match_moments(self, replica: OptimizerParameters) -> None:
+        """Match an optimizer's second moments at a boundary, if that is due; all ranks call this together."""
+        if self.matchings:
+            self.matchings[replica.index].at_boundary()
+
     def wait(self) -> None:
         """Wait for the exchanges in the background."""
         for each in self:
             each.wait()
+        for matching in self.matchings:
+            matching.wait()
 
     def origin_of(self, tensors: Sequence[Tensor]) -> list[Tensor] | None:
         """Return the shared weights of parameters, or their values if they have none; ``None`` before any step."""
@@ -433,7 +512,7 @@ class Rounds:
     def shared_state(self, key: str | None) -> dict[str, Any]:
         """Return the factors on the learning rates, and under a key, if any, the origins and outer optimizers."""
         state: dict[str, Any] = {} if key is None else {key: [each.state_dict() for each in self]}
-        if self.settings.start_sums:
+        if self.settings.is_measured():
             state["lr_factors"] = [[meter.factor, meter.next_factor] for meter in self.meters]
         return state | ({"has_joint_round": True} if self._joint in list(self) else {})
 
@@ -452,7 +531,7 @@ class Rounds:
                 )
 
     def own_state(self, key: str | None = None) -> dict[str, Any]:
-        """Return this rank's error feedback and control variates, and under a key what its rounds keep."""
+        """Return this rank's error feedback, measurements and corrections, and under a key what its rounds keep."""
         state: dict[str, Any] = {}
         if key is not None:
             state[key] = [entry for each in self for entry in each.own_states()]
@@ -461,8 +540,13 @@ class Rounds:
             state["alignments"] = [x.alignment for each in self for x in each.feedback]
             if FORMATS[self.settings.compression].is_rotated:
                 state["is_rotated"] = True
-        if self.settings.start_sums:
+        if self.settings.is_measured():
             state["lr_sums"] = [meter.read() for meter in self.meters]
+            state["lr_samples"] = [
+                saved for each in self._measured for saved in each.meter.saved_samples(each.listed)
+            ]
+        if self.matchings:
+            state["second_moments"] = [each.state_dict() for each in self.matchings]
         if self.corrections:
             state["drift_correction"] = [each.state_dict() for each in self.corrections]
         return state
@@ -486,6 +570,11 @@ class Rounds:
             # The quantizers of 0.5.0 were biased, and it measured their gain.
             gain = min(max(old[1] / old[0], 0.5), 1.0) if old and old[0] else 1.0
             meter.sums = [gain**2 * own, with_mean]
+        samples = iter(() if self.has_origin else state.get("lr_samples", ()))
+        for measured in self._measured:
+            measured.meter.load_samples(samples, measured.listed)
+        for matching, pending in zip(self.matchings, state.get("second_moments", ()), strict=False):
+            matching.load_state_dict(pending)
         saved = state.get("drift_correction", [{}] * len(self.corrections))
         for correction, variates in zip(self.corrections, saved, strict=False):
             correction.load_state_dict(variates)

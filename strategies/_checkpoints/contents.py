@@ -153,7 +153,7 @@ def is_complete(
     Args:
         own_keys: What the strategy keeps for each rank.
     """
-    if KEY not in checkpoint or _layout_of(checkpoint) != layout:
+    if KEY not in checkpoint or layout_of(checkpoint) != layout:
         return False
     content = checkpoint[KEY]
     # Parts of ranks that could not be reached, or were refused, are missing: their number alone says nothing.
@@ -161,7 +161,8 @@ def is_complete(
     return are_all and not _is_of_another_strategy(content["ranks"], own_keys)
 
 
-def _layout_of(checkpoint: Mapping[str, Any]) -> Layout:
+def layout_of(checkpoint: Mapping[str, Any]) -> Layout:
+    """Return how the ranks that wrote a checkpoint formed replicas."""
     return Layout(**checkpoint[KEY].get("layout", {}))
 
 
@@ -224,7 +225,7 @@ def mean_model(checkpoint: Checkpoint, readers: Readers = ALONE) -> Checkpoint:
     """
     parts = checkpoint[KEY]["ranks"] if KEY in checkpoint else []
     mean = {key: value for key, value in checkpoint.items() if key != KEY}
-    size = _layout_of(checkpoint).ranks_per_replica if parts else 1
+    size = layout_of(checkpoint).ranks_per_replica if parts else 1
     readers = readers if len(parts) > size else ALONE  # of one replica, each reads only its rows
     # Counted from the end: of a first replica that was rejected, only rank 0 is there.
     replicas = [parts[max(end - size, 0) : end] for end in range(len(parts), 0, -size)][::-1]
@@ -274,7 +275,7 @@ def lacks_states(checkpoint: Checkpoint, readers: Readers) -> bool:
 def can_average_optimizers(checkpoint: Checkpoint, readers: Readers = ALONE) -> bool:
     """Tell whether the optimizer states of the replicas, if there are several, are known to be linear."""
     parts = checkpoint[KEY]["ranks"] if KEY in checkpoint else []
-    if not parts or len(parts) <= _layout_of(checkpoint).ranks_per_replica:
+    if not parts or len(parts) <= layout_of(checkpoint).ranks_per_replica:
         return True
     distinct = {id(part): part for part in parts}.values()
     optimizers = [each for part in distinct for each in part.get("optimizer_states", ())]
@@ -311,7 +312,7 @@ def _describe_difference(checkpoint: Checkpoint, num_now: int, layout: Layout) -
     if num_parts < num_then:
         return f"The checkpoint holds the states of {num_parts} of {num_then} ranks: the others failed or were rejected"
     if num_then == num_now:
-        return f"The checkpoint was saved with {_layout_of(checkpoint)}, but this run has {layout}"
+        return f"The checkpoint was saved with {layout_of(checkpoint)}, but this run has {layout}"
     return f"The checkpoint was saved on {num_then} ranks, but this run has {num_now}"
 
 

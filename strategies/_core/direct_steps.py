@@ -138,7 +138,7 @@ class DirectSteps:
             "Call `step` of what `self.optimizers()` returns; for SAM, configure its base optimizer. Or use "
             "LocalSGDStrategy without `warmup_steps`, `drift_correction` and `ranks_per_replica`.",
         )
-        if getattr(self._method, "lr_compensation", False):
+        if self._method.compensates():
             self._warn(without_compensation(stepped))
 
     def _begin_late(self, replica: OptimizerParameters) -> None:

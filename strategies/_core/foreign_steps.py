@@ -83,7 +83,7 @@ class ForeignSteps:
         rounds_act = self._method.num_ranks > 1 or self._method.reloads is not None
         if self._num_bytes() != before or (rounds_act and replica.num_since < replica.num_steps):
             replica.stepped_by = SteppedBy.FOREIGN_EXCHANGED
-            if getattr(self._method, "lr_compensation", False):
+            if self._method.compensates():
                 self._warn(without_compensation(self._stepped))
 
     def end_inner_loop(self, replica: OptimizerParameters) -> None:

@@ -35,6 +35,9 @@ class Method(ABC):
     own_keys: tuple[str, ...] = ()
     """Keys of :meth:`own_state`, by which a checkpoint of another strategy is known."""
 
+    def choose(self, checkpoint: Mapping[str, Any] | None) -> None:
+        """Decide what the arguments leave open: as ``fit`` starts, and again before it resumes from a checkpoint."""
+
     @abstractmethod
     def begin(self) -> None:
         """Reset everything for a new run."""
@@ -203,6 +206,10 @@ class Family(Method):
     @abstractmethod
     def rank_state(self, checkpoint: dict[str, Any]) -> dict[str, Any]:
         """Return the part of a checkpoint that belongs to this rank."""
+
+    def compensates(self) -> bool:
+        """Tell whether the method scales the learning rate, which it must do before an update."""
+        return False
 
     @property
     def replaces_all_reduce(self) -> bool:

@@ -238,7 +238,7 @@ class RankCheckpoints:
         self.is_awaited = False
         # Lightning restores the weights before `setup` would allocate them.
         materialize(trainer.lightning_module, rank.device)
-        return load_on_all_ranks(trainer, path, load)
+        return load_on_all_ranks(trainer, path, partial(load, resumes=True))
 
     def _load(
         self,
@@ -248,16 +248,16 @@ class RankCheckpoints:
         readers: Readers,
         *,
         is_common: bool = False,
+        resumes: bool = False,
     ) -> Checkpoint:
         trainer, layout = attached_trainer(rank.module), rank.layout
         is_fit = trainer is not None and trainer.state.fn == TrainerFn.FITTING and not is_common
-        run = rank.world_size, self.method.own_keys, layout
         edited: set[str] = set()
 
         def select(saved: Checkpoint) -> tuple[Checkpoint, Any]:
             nonlocal edited
             if is_fit:
-                contents.refuse_malformed(saved)
+                run = self._run_for(rank, saved, resumes)
                 is_own = contents.is_complete(saved, *run)
                 self.restored = frozenset(saved.get("state_dict", ())) if is_own else None
                 mine = contents.for_rank(saved, rank.global_rank, *run, readers)
@@ -274,7 +274,7 @@ class RankCheckpoints:
             folder = FolderReader(Path(path).expanduser(), weights_only)
             own = rank.global_rank // folder.layout.ranks_per_replica
             saved = folder.checkpoint(only=[own])
-            if not (is_fit and contents.is_complete(saved, *run)):
+            if not (is_fit and contents.is_complete(saved, *self._run_for(rank, saved, resumes))):
                 averaged = range(readers.rank, folder.manifest.num_parts, readers.num_ranks)
                 saved = folder.checkpoint(only=[own, *averaged])
                 if contents.lacks_states(saved, readers):  # all must know of each of them
@@ -288,6 +288,15 @@ class RankCheckpoints:
         if is_fit:
             self._unedited = {k: digests(x) for k, x in _weights(mine).items() if k not in edited}
         return mine
+
+    def _run_for(
+        self, rank: Rank, saved: Checkpoint, resumes: bool
+    ) -> tuple[int, tuple[str, ...], Layout]:
+        """Describe this run. If it resumes the saved one, that one's choices decide which state the method needs."""
+        contents.refuse_malformed(saved)
+        if resumes:
+            self.method.choose(saved)
+        return rank.world_size, self.method.own_keys, rank.layout
 
     def restore(self, trainer: Trainer, checkpoint: Mapping[str, Any]) -> None:
         """Restore the counts, random generators and state of the method, after the optimizers."""

@@ -232,6 +232,8 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         self._layout.arrange(self._module, size, self.root_device, takes_shards=self._takes_shards)
         check_folders(self._trainer)
         self._checkpoints.begin()
+        if self._trainer.state.fn == TrainerFn.FITTING:
+            self.choose(None)
 
     def setup(self, trainer: Trainer) -> None:
         """Create process groups and prepare the training."""

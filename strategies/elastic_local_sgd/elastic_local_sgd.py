@@ -35,6 +35,7 @@ from lightning_sgd._tensors.batches import tensors_in
 from lightning_sgd.functional.distributed.outer_optimizer import MakeOptimizer, OuterOptimizerName
 from lightning_sgd.functional.distributed.quantization import Compression
 from lightning_sgd.functional.distributed.traffic import Traffic
+from lightning_sgd.strategies._averaging.choices import Auto, SavedRun
 from lightning_sgd.strategies._averaging.parameter_averaging import (
     ParameterAveragingStrategy,
     StartMethod,
@@ -117,7 +118,8 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
             gathering one file on its rank 0.
         lr_compensation: Keep a learning rate that was tuned for DDP: lengthen the steps of an optimizer that normalizes
             them, such as Adam, by as much as averaging shortens them, at most √n times for n replicas. Schedulers,
-            loggers and decoupled weight decay are not affected.
+            loggers and decoupled weight decay are not affected. ``auto`` turns it on if there is no outer optimizer.
+            A replica that resumes or recovers keeps the choice of the checkpoint or of its peer.
 
     Raises:
         ValueError: If an argument is out of range, or arguments contradict each other.
@@ -163,12 +165,13 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         start_method: StartMethod = "popen",
         save_distributed_checkpoint: bool = False,
         *,
-        lr_compensation: bool = False,
+        lr_compensation: bool | Auto = "auto",
     ) -> None:
         expect_one_of(buffers, ElasticBuffers, "buffers", "The default is 'average'.")
         super().__init__(
             buffers=buffers,
             optimizer_state="keep",
+            lr_compensation=lr_compensation,
             initial_weights="broadcast",
             sigterm_every_n_batches=sigterm_every_n_batches,
             process_group_backend=process_group_backend,
@@ -180,8 +183,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         remedy = "Replicas join and recover in rounds."
         expect(period is not None, "period", "a number of steps", period, remedy)
         self._set_rounds(period, outer_optimizer, outer_lr, fragments, compression)
-        self._set_lr_compensation(lr_compensation, has_outer=self.make_outer is not None)
-        self.period, self.outer_optimizer = period, outer_optimizer
+        self.outer_optimizer = outer_optimizer
         self._given: dict[str, Any] = {
             "lighthouse": lighthouse,
             "replica_id": replica_id,
@@ -246,6 +248,9 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
                 settings.separate_outputs(self._trainer, self.replica_id)
         super().setup_environment()
 
+    def _continues(self, saved: SavedRun) -> bool:
+        return "replica_id" in saved.shared
+
     def setup_distributed(self) -> None:
         """Connect the ranks of this replica. A single one gets no ``TCPStore``, which listens on every interface."""
         if self._replica_size == 1 and not dist.is_initialized():
@@ -266,7 +271,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         settings.check_module(self._trainer, self.optimizers)
         traffic = Traffic() if self.exchange is None else self.exchange.traffic
         link = Link(self._layout.inside, self._layout.is_sharded, traffic)
-        start_sums = link.start_sums if self._is_compensating else None
+        start_sums = link.start_sums if self.num_replicas > 1 else None
         return CommittedModel(
             self.exchange,
             link,
@@ -291,6 +296,9 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         self._meetings = Meetings(
             self._trainer, self.replica_id, self._layout, self._coordinator, self._committed
         )
+        is_automatic = (
+            "lr_compensation" in self._automatic
+        )  # then a recovery brings the peer's choice
         shared = {
             "num_replicas": self.num_replicas,
             "min_replicas": self._membership.min_replicas,
@@ -299,7 +307,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
             "outer_optimizer": "average",
             "fragments": self.fragments,
             "compression": self.compression,
-            "lr_compensation": self.lr_compensation,
+            "lr_compensation": "auto" if is_automatic else self.lr_compensation,
             "buffers": self.buffer_policy,
         } | settings.describe_run(self._trainer, self.optimizers[0])
         if self.make_outer is not None:
@@ -328,11 +336,6 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         space_requeue_versions(self._patches, trainer, self.replica_id, self.num_replicas)
         guard_model_checkpoints(self._patches, trainer, self._may_save)
         super().on_train_start()
-
-    def _remedy_for_short_steps(self) -> str:
-        if self.make_outer is not None:
-            return "replace `outer_optimizer` by `lr_compensation=True` on all replicas"
-        return "pass `lr_compensation=True` on all replicas"
 
     def _introduction(self) -> str:
         ranks = "" if self.world_size == 1 else f" with {self.world_size} ranks"
@@ -467,7 +470,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
             ),
             values={"bytes_sent": traffic.num_bytes, "replicas_lost": num_lost},
         )
-        return [finding, *self._advise_compensation()]
+        return [finding]
 
     def on_exception(self, exception: BaseException) -> None:
         """Exit with 143 on SIGTERM also in a replica of one rank, so that a restart loop does not take it for done."""
@@ -524,7 +527,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
     def shared_state(self) -> dict[str, Any]:
         """Return the state of the rounds."""
         state = self._committed.state_dict() | self._running.state_dict()
-        return state | {"replica_id": self.replica_id}
+        return state | {"replica_id": self.replica_id, "choices": self._choices()}
 
     def load_shared_state(self, state: dict[str, Any]) -> None:
         """Restore the state of the rounds."""

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import torch.distributed as dist
 from lightning.fabric.utilities.data import has_iterable_dataset, sized_len
@@ -37,6 +37,7 @@ from lightning_sgd.strategies.elastic_local_sgd.roster import Stage
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
 
+    from lightning_sgd.strategies._averaging.parameter_averaging import ParameterAveragingStrategy
     from lightning_sgd.strategies.elastic_local_sgd.rounds import CommittedModel
 
 KEY = "lightning_sgd_recovery"
@@ -235,6 +236,10 @@ class Recovery:
         return {name: x for name, x in named if is_plain(x)}  # sparse ones travel in `state_dict`
 
     @property
+    def _strategy(self) -> ParameterAveragingStrategy:
+        return cast("ParameterAveragingStrategy", self.trainer.strategy)
+
+    @property
     def _groups(self) -> list[list[str]]:
         """The names in each parameter group; empty for a tensor outside of the module."""
         names = {param: name for name, param in self.model.module.named_parameters()}
@@ -259,6 +264,7 @@ class Recovery:
             "replica": replica.state_dict(),
             "fragments": {k: self.model.origin.fragment_state(k) for k in fragments},
             "buffers": self.model.committed_buffers,
+            "lr_compensation": self._strategy.lr_compensation,
             "lr_factor": self.model.round.meter.factor,
             "position": self._positions.get(replica.num_steps),
             "loader": self.data.state_dict(),
@@ -294,6 +300,7 @@ class Recovery:
         )
         self.model.replica.load_state_dict(ours["replica"])
         self.model.load_fragments(ours["fragments"], ours["buffers"])
+        self._strategy.lr_compensation = ours["lr_compensation"]
         self.model.round.meter.reset(ours["lr_factor"])
         if ours.get("is_prefetched"):
             self.model.put_shared(self.model.replica.tensors)

@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
+from torch import Tensor
+
 from lightning_sgd._tensors.devices import chunks
 from lightning_sgd.functional.distributed.flat_buffers import (
     HEADER,
@@ -13,6 +15,7 @@ from lightning_sgd.functional.distributed.flat_buffers import (
     flat_distance,
     same_tensors,
 )
+from lightning_sgd.functional.distributed.lr_compensation import products, sample
 from lightning_sgd.functional.distributed.outer_optimizer import OuterOptimizer
 from lightning_sgd.functional.distributed.overlap_local_sgd import (
     move_anchor_,
@@ -30,6 +33,23 @@ from lightning_sgd.strategies._weights.parameters import (
 
 
 @dataclass
+class Samples:
+    """Sampled weights of a fragment at one boundary, one vector per dtype and device.
+
+    Attributes:
+        moved: What this rank's steps have moved since the last boundary; empty if that was not sampled.
+        pulled: This rank's weights after the pullback.
+        resting: The mean of the pulled-back models if no rank had moved.
+        mean: That mean, once it has arrived.
+    """
+
+    moved: list[Tensor] = field(default_factory=list)
+    pulled: list[Tensor] = field(default_factory=list)
+    resting: list[Tensor] = field(default_factory=list)
+    mean: list[Tensor] = field(default_factory=list)
+
+
+@dataclass
 class Motion:
     """How the anchor of one fragment moves.
 
@@ -37,6 +57,7 @@ class Motion:
         velocity: Its velocity [v].
         models: The pulled-back models, whose ``mean`` is being computed; empty if they travel compressed.
         lr: The learning rate at the last boundary, and in ``scale`` its ratio to the one before.
+        samples: Of the last boundary, for the compensation of the learning rate.
     """
 
     velocity: FlatBuffers = field(default_factory=lambda: FlatBuffers([]))
@@ -44,6 +65,7 @@ class Motion:
     mean: Mean | None = None
     lr: float = 0.0
     scale: float = 1.0
+    samples: Samples = field(default_factory=Samples)
 
 
 class AnchorRound(Round):
@@ -76,6 +98,12 @@ class AnchorRound(Round):
         self.scales_with_lr, self.may_log = scales_with_lr, may_log
         self.motions = [Motion() for _ in range(self.num_fragments)]
 
+    def follow(self, tensors: list[Tensor]) -> None:
+        """Average other parameters from now on, and measure them anew."""
+        super().follow(tensors)
+        for motion in self.motions:
+            motion.samples = Samples()
+
     def begin_step(self, may_differ: bool = False) -> None:
         """Let the anchor follow the parameters; new ones have no velocity."""
         before, tensors = list(self.origin.weights), self.tensors
@@ -97,6 +125,7 @@ class AnchorRound(Round):
         parts = self._parts(self.tensors, fragment)
         models = FlatBuffers(parts) if self.feedback else motion.models
         models.pack(parts)
+        self._measure(motion, models, anchor)
         self._moved[fragment] = None
         if self.may_log(self.replica):
             self._moved[fragment] = flat_distance(models, anchor, is_finite=self._is_finite)
@@ -109,11 +138,30 @@ class AnchorRound(Round):
         lr = float(self.replica.optimizer.param_groups[0]["lr"])
         motion.scale = velocity_scale(lr, motion.lr) if self.scales_with_lr else 1.0
         motion.lr, motion.mean = lr, self._start(models, fragment)
-        if not self.settings.in_background:
-            self.wait()
+
+    def _measure(self, motion: Motion, models: FlatBuffers, anchor: FlatBuffers) -> None:
+        """Count the round whose mean has arrived, and sample the one that ends, before the pullback."""
+        last, motion.samples = motion.samples, Samples()
+        self.meter.update()
+        if not self.meter.is_measuring:
+            return
+        for moved, resting, mean in zip(last.moved, last.resting, last.mean, strict=False):
+            # The pullback has left 1 − α of the mean displacement.
+            self.meter.add(products(moved, (mean - resting) / (1 - self.pullback)))
+        self.meter.start(self.replica.num_steps)
+        ends, targets = self._sample(models), self._sample(anchor)
+        motion.samples = Samples(
+            moved=[end - begin for end, begin in zip(ends, last.pulled, strict=False)],
+            pulled=[x.lerp(z, self.pullback) for x, z in zip(ends, targets, strict=True)],
+            resting=[x.lerp(z, self.pullback) for x, z in zip(last.mean, targets, strict=False)],
+        )
+
+    def _sample(self, flat: FlatBuffers) -> list[Tensor]:
+        return [values for _, values in sample(flat.views, self.tensors)]
 
     def wait(self) -> None:
         """Wait for the pending means, and move the anchor; the parameters stay as they are."""
+        self.meter.wait()
         for fragment in range(self.num_fragments):
             self._move_anchor(fragment)
 
@@ -124,6 +172,8 @@ class AnchorRound(Round):
             return
         mean.wait()
         flats = self.origin.flats[fragment], motion.velocity, mean.read()
+        if motion.samples.pulled:
+            motion.samples.mean = self._sample(flats[-1])
         for buffers in zip(*(flat.buffers for flat in flats), strict=True):
             for anchor, velocity, target in chunks(*buffers):
                 move_anchor_(
@@ -140,6 +190,8 @@ class AnchorRound(Round):
         has_anchor = bool(self.origin.weights)
         for anchor, motion in zip(self.origin.flats, self.motions, strict=True):
             states.append({"lr": motion.lr, "has_anchor": has_anchor})
+            if motion.samples.pulled:
+                states[-1]["samples"] = dict(vars(motion.samples))
             if has_anchor and self.holders.rank == 0:
                 states[-1] |= {"anchor": anchor.buffers, "velocity": motion.velocity.buffers}
         return states
@@ -154,6 +206,11 @@ class AnchorRound(Round):
                 continue
             self.begin_step()
             flats = {"anchor": self.origin.flats[fragment], "velocity": motion.velocity}
+            if "samples" in state:
+                like = self._sample(flats["anchor"])
+                for name, saved in state["samples"].items():
+                    values = [x.to(other.device) for x, other in zip(saved, like, strict=False)]
+                    setattr(motion.samples, name, values)
             for key, flat in flats.items():
                 if key in state:
                     copy_all_(flat.buffers, state[key])

@@ -74,7 +74,7 @@ class DelayedRound(Round):
         if self.num_fragments > 1:
             self.distances()  # the next boundary of the travelling fragment is yet to come
         tensors, begun = self.tensors, self._commit()
-        self._start_meter()
+        self.meter.start(self.replica.num_steps)
         parts = self._parts(tensors, fragment)
         if begun is None or not begun.holds(parts):
             del begun  # before the next is allocated
@@ -84,8 +84,6 @@ class DelayedRound(Round):
         self.travelling = Travelling(
             fragment=fragment, tensors=tensors, begun=begun, mean=mean, is_measured=False
         )
-        if not self.settings.in_background:
-            self.wait()
 
     def wait(self) -> None:
         """Wait for the pending mean, if there is one; weights stay as they are until the next boundary."""

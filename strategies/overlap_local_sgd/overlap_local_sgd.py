@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import Any, ClassVar, Literal, TypeAlias
 
 from lightning.pytorch import Trainer
 from torch import Tensor
-from torch.optim import SGD
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, expect_one_of, expect_whole
@@ -23,6 +21,7 @@ from lightning_sgd.functional.distributed.outer_optimizer import (
 )
 from lightning_sgd.functional.distributed.overlap_local_sgd import effective_step
 from lightning_sgd.functional.distributed.quantization import Compression
+from lightning_sgd.strategies._averaging.choices import Auto, SavedRun
 from lightning_sgd.strategies._averaging.mean_model import BufferPolicy
 from lightning_sgd.strategies._averaging.parameter_averaging import (
     InitialWeights,
@@ -38,41 +37,41 @@ from lightning_sgd.strategies.overlap_local_sgd.anchor import AnchorRound
 from lightning_sgd.strategies.overlap_local_sgd.delayed_rounds import DelayedRound
 
 EvaluatedModel: TypeAlias = Literal["mean", "anchor", "local"]
-_OuterRule: TypeAlias = Literal["average", "delayed_average", "nesterov", "adam"]
+_OuterRule: TypeAlias = Literal["auto", "delayed_average", "average", "nesterov", "adam"]
+_StatePolicy: TypeAlias = Literal["auto", "match", "keep"]
 
 PULLBACK, ANCHOR_MOMENTUM = 0.6, 0.7
 
 
 @check_arguments
 class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
-    r"""Trains a model on each rank; every ``period`` steps it is pulled towards a mean computed in the background.
+    r"""Trains a model on each rank; every ``period`` steps it moves by a mean that was computed in the background.
 
-    After every τ steps of its own optimizer rank i is pulled back towards the anchor,
-
-    .. math::
-        x_i \leftarrow (1-\alpha)\, x_i + \alpha z,
-
-    and continues at once, while the mean of the pulled-back models is computed in the background. At the next boundary
+    After every τ steps of its own optimizer, rank i starts to average its model :math:`x_i`, and continues at once. At
+    the next boundary it has reached :math:`x_i'`, and continues from the *delayed average*,
 
     .. math::
-        v \leftarrow \beta v + (\bar x - z), \qquad z \leftarrow z + v
+        x_i' \leftarrow \bar x + (x_i' - x_i).
 
-    moves the anchor. No rank waits as long as an average takes less time than τ steps, so an occasional straggler
-    delays no other rank. A persistent straggler still sets the pace.
+    No rank waits as long as an average takes less time than τ steps, so an occasional straggler delays no other rank. A
+    persistent straggler still sets the pace. With ``fragments``, each exchange overlaps with ``period / fragments``
+    steps. An ``outer_optimizer`` replaces the mean by its step from the shared weights z, along :math:`z - \bar x`.
+    With Nesterov momentum this is DiLoCo with overlapped communication.
 
-    The effective learning rate is only (1 − α)/(1 − αβ) of the optimizer's, 0.69 by default: raise the latter, or
-    set ``lr_compensation``. Averaging shortens the steps of an optimizer such as Adam further, which is compensated
-    only with ``delayed_average``, as in ``strategy="overlap_local_sgd_int2"``. On one rank nothing is exchanged and
-    nothing is pulled.
+    The paper's rule, ``outer_optimizer="average"``, pulls each model back towards an *anchor* z instead. The mean of
+    the pulled-back models moves the anchor at the next boundary:
 
-    An ``outer_optimizer`` replaces the anchor and the pullback. Its gradient is :math:`z - \bar x`, for the shared
-    weights z and the models :math:`x_i` at the start of the exchange. Each rank continues from its result plus the
-    local updates made since. With ``delayed_average`` that result is the mean itself. With Nesterov momentum this is
-    DiLoCo with overlapped communication. With ``fragments``, each exchange overlaps with ``period / fragments`` steps.
+    .. math::
+        x_i \leftarrow (1-\alpha)\, x_i + \alpha z, \qquad v \leftarrow \beta v + (\bar x - z), \qquad
+        z \leftarrow z + v.
 
-    Cost per rank: 2(n − 1)/n times the bytes of the parameters (32 bits or more) every τ steps, in the background;
-    three copies of the parameters in memory, two more than DDP; with ``fragments``, a fourth during validation. An
-    outer optimizer needs one copy, its state, and two copies of the weights in flight. Saving adds two.
+    On one rank, only an outer optimizer has any effect.
+
+    Cost per rank: 2(n − 1)/n times the bytes of the parameters (32 bits or more) every τ steps, in the background. It
+    keeps one copy of the parameters, two copies of the fragment in flight, and the state of an outer optimizer. The
+    anchor needs three copies; with ``fragments``, a fourth during validation. Saving adds two.
+
+    A resumed run keeps what the checkpoint's run has chosen for the arguments that are ``auto``.
 
     Call :meth:`mark_loaded` if you write new weights during training.
 
@@ -92,19 +91,21 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
 
     Args:
         period: Optimizer steps per round [τ].
-        pullback: Fraction of the distance to the anchor by which a model is pulled back [α], in (0, 1).
-        anchor_momentum: Momentum of the anchor [β], in [0, 1).
-        lr_compensation: Scale steps by (1 − αβ)/(1 − α), 1.45 by default; with ``delayed_average``, by the measured
-            factor of ``LocalSGDStrategy``. The learning rate that schedulers and loggers see stays as it is.
+        pullback: Selects the anchor. Fraction of the distance to it by which a model is pulled back [α], in (0, 1);
+            null for 0.6.
+        anchor_momentum: Selects the anchor. Its momentum [β], in [0, 1); null for 0.7.
+        lr_compensation: Keep a learning rate that was tuned for DDP, by the measured factor of ``LocalSGDStrategy``.
+            With the anchor, all steps are also scaled by (1 − αβ)/(1 − α), 1.45 by default, which the pullback takes
+            away. Schedulers and loggers are not affected. ``auto`` turns it on if there is no outer optimizer.
         scale_velocity_with_lr: Keep the velocity of the anchor in proportion to the learning rate (that of the first
-            parameter group), so that a drop of the learning rate slows the anchor too.
-        warmup_steps: Number of initial steps that average gradients, as in DDP. The anchor starts from the
+            parameter group), so that a drop of the learning rate slows the anchor too. False selects the anchor.
+        warmup_steps: Number of initial steps that average gradients, as in DDP. The rounds start from the
             resulting weights.
         overlap: Average in the background during the next round. If false, ranks block on the average, with bitwise
             identical results; useful for profiling and debugging.
         eval_model: The model for validation, for checkpoints and at the end: the ``mean`` of the models, or
-            the ``anchor``, which lags one round behind. With ``local`` each rank validates its own model, and
-            checkpoints and the end are as with ``mean``.
+            the ``anchor`` or shared weights, which lag one round behind. With ``local`` each rank validates its own
+            model, and checkpoints and the end are as with ``mean``.
         buffers: How to treat floating-point buffers, such as batch norm statistics, for validation, checkpoints and
             the final model: ``average`` them, keep them ``local``, or copy from ``rank0``.
         initial_weights: ``broadcast`` the weights of rank 0, or only ``verify`` that they match on all ranks.
@@ -113,9 +114,10 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         process_group_backend: As in ``DDPStrategy``; defaults to NCCL on GPUs and gloo elsewhere.
         timeout: How long a rank waits for the others before raising an error.
         start_method: How processes are started on one machine; ``popen`` for scripts, ``fork`` for notebooks.
-        outer_optimizer: Pull models towards their ``average``, continue from their ``delayed_average``, or move them by
-            a step of ``nesterov`` or ``adam`` along their mean displacement; or the class of any optimizer, with its
-            settings.
+        outer_optimizer: Continue from the ``delayed_average`` of the models, pull them towards an anchor that follows
+            their ``average``, or move them by a step of ``nesterov`` or ``adam`` along their mean displacement; or the
+            class of any optimizer, with its settings. ``auto`` is the delayed average, unless an argument selects the
+            anchor.
         outer_lr: Learning rate of ``nesterov`` or ``adam``; null for 0.7 and 0.01.
         fragments: Number of fragments to split the weights into. Each is exchanged every ``period`` steps,
             staggered so that a step sends at most one.
@@ -125,13 +127,15 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
             blocks of 256, with error feedback. Null sends 32 bits per weight.
         save_distributed_checkpoint: Save a folder in which each rank writes its own part, instead of gathering one
             file on rank 0. Requires a file system that all ranks share.
+        optimizer_state: Whether to ``match`` the rows and columns of Adam's second moments every 16 steps, in the
+            background, or let each rank ``keep`` its own. ``auto`` matches them.
 
     Raises:
         ValueError: If an argument is out of range, or arguments contradict each other.
 
     Example:
         >>> from lightning.pytorch import Trainer
-        >>> strategy = OverlapLocalSGDStrategy(outer_optimizer="delayed_average", lr_compensation=True)
+        >>> strategy = OverlapLocalSGDStrategy(period=2)
         >>> trainer = Trainer(strategy=strategy, accelerator="cpu", devices=2, logger=False)
 
     Reference:
@@ -139,7 +143,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         Distributed SGD. ICASSP 2020.
     """
 
-    own_keys = ("anchors",)
+    period: int
 
     metric_keys: ClassVar[tuple[str, ...]] = (
         "comm/bytes_per_step",
@@ -153,9 +157,9 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
     def __init__(
         self,
         period: int = 2,
-        pullback: float = PULLBACK,
-        anchor_momentum: float = ANCHOR_MOMENTUM,
-        lr_compensation: bool = False,
+        pullback: float | None = None,
+        anchor_momentum: float | None = None,
+        lr_compensation: bool | Auto = "auto",
         scale_velocity_with_lr: bool = True,
         warmup_steps: int = 0,
         overlap: bool = True,
@@ -166,16 +170,20 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         process_group_backend: str | None = None,
         timeout: timedelta = timedelta(minutes=30),
         start_method: StartMethod = "popen",
-        outer_optimizer: _OuterRule | MakeOptimizer = "average",
+        outer_optimizer: _OuterRule | MakeOptimizer = "auto",
         outer_lr: float | None = None,
         fragments: int = 1,
         ranks_per_replica: RanksPerReplica = 1,
         compression: Compression | None = None,
         save_distributed_checkpoint: bool = False,
+        *,
+        optimizer_state: _StatePolicy = "auto",
     ) -> None:
+        expect_one_of(optimizer_state, _StatePolicy, "optimizer_state", "The default is 'auto'.")
         super().__init__(
             buffers=buffers,
-            optimizer_state="keep",
+            optimizer_state=optimizer_state,
+            lr_compensation=lr_compensation,
             initial_weights=initial_weights,
             sigterm_every_n_batches=sigterm_every_n_batches,
             process_group_backend=process_group_backend,
@@ -186,14 +194,15 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         self._set_checkpoint_format(save_distributed_checkpoint)
         expect_one_of(eval_model, EvaluatedModel, "eval_model")
         expect_whole(period, 1, "period", "The default is 2.")
+        self.pullback = PULLBACK if pullback is None else pullback
+        self.anchor_momentum = ANCHOR_MOMENTUM if anchor_momentum is None else anchor_momentum
         remedy = "With 1 training makes no progress, and with 0 the ranks drift apart. The default is 0.6."
-        expect(0 < pullback < 1, "pullback", "in (0, 1)", pullback, remedy)
+        expect(0 < self.pullback < 1, "pullback", "in (0, 1)", pullback, remedy)
         remedy = "Use 0 to disable it; the default is 0.7."
-        valid = 0 <= anchor_momentum < 1
+        valid = 0 <= self.anchor_momentum < 1
         expect(valid, "anchor_momentum", "in [0, 1)", anchor_momentum, remedy)
         expect_whole(warmup_steps, 0, "warmup_steps", "The default is 0.")
-        self.period, self.pullback, self.anchor_momentum = period, pullback, anchor_momentum
-        self.lr_compensation, self.scale_velocity_with_lr = lr_compensation, scale_velocity_with_lr
+        self.scale_velocity_with_lr = scale_velocity_with_lr
         self.warmup_steps, self.in_background = warmup_steps, overlap
         self.eval_model = eval_model
         if not callable(outer_optimizer):
@@ -201,24 +210,57 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
                 "Or give an optimizer: functools.partial(torch.optim.SGD, lr=0.5), for example."
             )
             expect_one_of(outer_optimizer, _OuterRule, "outer_optimizer", remedy)
-        outer = partial(SGD, lr=1.0) if outer_optimizer == "delayed_average" else outer_optimizer
+        if outer_optimizer == "auto":
+            if pullback is None and anchor_momentum is None and scale_velocity_with_lr:
+                self._automatic.add("outer_optimizer")
+                outer_optimizer = "delayed_average"
+            else:
+                outer_optimizer = "average"
+        outer = "average" if outer_optimizer == "delayed_average" else outer_optimizer
         self._set_rounds(period, outer, outer_lr, fragments, compression)
-        self.outer_optimizer = outer_optimizer
-        if self.make_outer is not None:
+        self._set_rule(outer_optimizer)
+        self._measures_anchor = True
+        if not self._has_anchor:
             self._expect_no_anchor()
-            self._set_lr_compensation(
-                bool(lr_compensation), has_outer=outer_optimizer != "delayed_average"
-            )
+
+    def _set_rule(self, rule: _OuterRule | MakeOptimizer) -> None:
+        self.outer_optimizer = rule
         # Anchors of other fragments are those of another strategy, from whose mean all ranks start.
-        anchors = "anchors" if fragments == 1 else f"anchors of {fragments} fragments"
-        self.own_keys = (anchors if self.make_outer is None else "delayed",)
+        anchors = "anchors" if self.fragments == 1 else f"anchors of {self.fragments} fragments"
+        self.own_keys = (anchors if self._has_anchor else "delayed",)
+
+    @property
+    def _has_anchor(self) -> bool:
+        return self.outer_optimizer == "average"
+
+    def _has_written(self, saved: SavedRun) -> bool:
+        return "delayed" in saved.own or _saved_anchor(saved)
+
+    def _choose(self, saved: SavedRun | None) -> None:
+        had_anchor = saved is not None and _saved_anchor(saved)
+        if "outer_optimizer" in self._automatic:
+            self._set_rule("average" if had_anchor else "delayed_average")
+        self._measures_anchor = saved is None or not had_anchor or saved.choices["measures_anchor"]
+        super()._choose(saved)
+
+    def _choices(self) -> dict[str, Any]:
+        return super()._choices() | {"measures_anchor": self._measures_anchor}
+
+    @property
+    def _uses_measured_factor(self) -> bool:
+        return super()._uses_measured_factor and (self._measures_anchor or not self._has_anchor)
+
+    def compensates(self) -> bool:
+        """Tell whether any optimizer's steps are scaled, as all are under the anchor."""
+        is_pulled = self._has_anchor and self.num_replicas > 1
+        return self.lr_compensation if is_pulled else super().compensates()
 
     def _expect_no_anchor(self) -> None:
         # Models that are pulled towards an anchor hold it back: it cannot go further than they went.
-        remedy = "An outer optimizer moves the models instead: set `outer_lr`, or the momentum of its class."
+        remedy = "Remove `outer_optimizer` to use the anchor. An outer optimizer has `outer_lr`, and its own momentum."
         for name, default in (("pullback", PULLBACK), ("anchor_momentum", ANCHOR_MOMENTUM)):
             given = getattr(self, name)
-            expected = "unset with an outer optimizer"
+            expected = "unset without the anchor"
             expect(given == default, name, expected, given, remedy)
 
     @property
@@ -233,27 +275,22 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
     def _describe(self) -> str:
         waits = "" if self.in_background else ", without overlap"
         begin, parts = describe_warm_up(self.warmup_steps), self._describe_exchange()
-        if self.make_outer is not None:
-            step = f"after each exchange {describe_outer_step(self.make_outer)}"
-            if self.outer_optimizer == "delayed_average":
-                step = "with a delay"
+        if not self._has_anchor:
+            step = "with a delay"
+            if self.make_outer is not None:
+                step = f"after each exchange {describe_outer_step(self.make_outer)}"
             return f"{begin}averaged every {self.period} steps{parts}{waits}, {step}"
         effective = effective_step(self.pullback, self.anchor_momentum)
-        steps = "compensated" if self.lr_compensation else f"effectively scaled by {effective:.2f}"
+        steps = f"learning rate effectively scaled by {effective:.2f}"
+        if self.lr_compensation:
+            steps = "pullback compensated"
         when = f"every {self.period} steps{parts}{waits}"
         pulled = detail(f"{begin}pulled towards the previous round's mean", "pulled together")
-        return (
-            pulled + detail(f" {when}", f" every {self.period} steps") + f", learning rate {steps}"
-        )
+        return pulled + detail(f" {when}", f" every {self.period} steps") + f", {steps}"
 
     def describe_alone(self) -> str:
         """Describe the outer optimizer, which also applies on a single rank."""
         return "" if self.make_outer is None else self.describe()
-
-    def _remedy_for_short_steps(self) -> str:
-        if self.outer_optimizer == "delayed_average":
-            return "pass `lr_compensation=True`, as `overlap_local_sgd_int2` does"
-        return "use `overlap_local_sgd_int2`, or `outer_optimizer='delayed_average'` with `lr_compensation=True`"
 
     def first_effect(self, trainer: Trainer) -> tuple[float, str]:
         """Return the step at which the first round ends, and the argument that controls it."""
@@ -262,17 +299,16 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
 
     def _make_rounds(self) -> Rounds:
         settings = self._round_settings()
-        if self.make_outer is not None:
-            if self.outer_optimizer == "delayed_average":
-                settings = replace(settings, make_outer=None)
-            return Rounds(self.replicas, settings, DelayedRound)
-        if self.exchange is None or self._peers is None:
+        if self._peers is None and self.make_outer is None:
             return super()._make_rounds()
+        if not self._has_anchor:
+            return Rounds(self.replicas, settings, DelayedRound)
+        assert self.exchange is not None
         if self.lr_compensation:
             self._phases.join(Phase.UPDATE, self._compensate_pullback)
         anchored = partial(
             AnchorRound,
-            holders=self._peers if self._layout.is_sharded else self.exchange,
+            holders=self.exchange.peers if self._layout.is_sharded else self.exchange,
             pullback=self.pullback,
             momentum=self.anchor_momentum,
             scales_with_lr=self.scale_velocity_with_lr,
@@ -292,6 +328,9 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
             replica.share()
         elif (fragment := self._due_fragment(replica)) is not None:
             self._rounds.synchronize(replica, fragment)
+            self._rounds.match_moments(replica)
+            if not self.in_background:
+                self._rounds.wait()
         self._peak_bytes.end_step(self.traffic)
 
     def _due_fragment(self, replica: OptimizerParameters) -> int | None:
@@ -302,7 +341,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         """Return the anchor, or the weights of the outer optimizer, if that is to be evaluated."""
         if self.eval_model != "anchor":
             return None
-        if self.make_outer is None:
+        if self._has_anchor:
             self._rounds.wait()  # moves the anchor
         return self._rounds.origin_of(replica.tensors)
 
@@ -334,9 +373,14 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         self._rounds.load_own_state(state, self.own_keys[0])
 
     def shared_state(self) -> dict[str, Any]:
-        """Return the states of the outer optimizers."""
-        return self._rounds.shared_state(None if self.make_outer is None else "delayed")
+        """Return the choices, and the states of the outer optimizers."""
+        state = self._rounds.shared_state(None if self._has_anchor else "delayed")
+        return state | {"choices": self._choices()}
 
     def load_shared_state(self, state: dict[str, Any]) -> None:
         """Restore the states of the outer optimizers."""
-        self._rounds.load_shared_state(state, None if self.make_outer is None else "delayed")
+        self._rounds.load_shared_state(state, None if self._has_anchor else "delayed")
+
+
+def _saved_anchor(saved: SavedRun) -> bool:
+    return any(key.startswith("anchors") for key in saved.own)

@@ -91,18 +91,6 @@ def describe_outer_step(make: MakeOptimizer) -> str:
     return f"moved by {type(optimizer).__name__}{size}"
 
 
-def may_lengthen_steps(make: MakeOptimizer) -> bool:
-    """Tell whether an outer optimizer can move the weights further than to the mean.
-
-    Example:
-        >>> [may_lengthen_steps(partial(torch.optim.SGD, lr=1.0, momentum=x)) for x in (0.0, 0.9)]
-        [False, True]
-    """
-    optimizer = make([torch.zeros(1, requires_grad=True)])
-    group = optimizer.param_groups[0]
-    return type(optimizer) is not torch.optim.SGD or bool(group["momentum"] or group["lr"] > 1)
-
-
 def due_fragments(step: int, period: int, num_fragments: int) -> list[int]:
     """Return which fragments are exchanged after a step.
 
