@@ -91,7 +91,7 @@ class Setting(NamedTuple):
 
 SETTINGS = {
     "DDP": Setting(simulation.DDP),
-    "Local SGD, period 8": Setting(sgd.LocalSGDStrategy, 8),
+    "Local SGD, period 8": Setting(partial(sgd.LocalSGDStrategy, period=8), 8),
     "Local SGD, period 4, int4": Setting(
         partial(sgd.LocalSGDStrategy, period=4, compression="int4"), 4
     ),
@@ -113,8 +113,10 @@ SETTINGS = {
         ),
         4,
     ),
-    "Overlap, anchor, period 2": Setting(sgd.OverlapLocalSGDStrategy, 2),
-    "Gossip-PGA": Setting(sgd.GossipPGAStrategy, 6),
+    "Overlap, anchor, period 2": Setting(
+        partial(sgd.OverlapLocalSGDStrategy, outer_optimizer="average"), 2
+    ),
+    "Gossip-PGA": Setting(partial(sgd.GossipPGAStrategy, lr_compensation=False), 6),
     "Gossip-PGA, compensated": Setting(partial(sgd.GossipPGAStrategy, lr_compensation=True), 6),
     "Byzantine": Setting(sgd.ByzantineStrategy),
     "Stochastic-Sign": Setting(sgd.StochasticSignStrategy),

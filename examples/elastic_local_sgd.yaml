@@ -27,7 +27,6 @@ trainer:
     init_args:
       period: 4                     # steps between rounds
       compression: int2             # raises the loss less than a longer period does
-      lr_compensation: true         # lets Adam keep DDP's learning rate; SGD needs none
       num_replicas: 1               # with more, start one job per replica, and set:
       # replica_id: 0               # 0 to num_replicas - 1; or REPLICA_GROUP_ID
       # lighthouse: http://host:29510   # or TORCHFT_LIGHTHOUSE

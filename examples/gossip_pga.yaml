@@ -23,11 +23,10 @@ trainer:
   accelerator: cpu                  # the model is too small to need a GPU
   devices: 2                        # ranks; the topology matters with 4 or more
   strategy:
-    class_path: lightning_sgd.GossipPGAStrategy  # these settings have the name gossip_pga_compensated
+    class_path: lightning_sgd.GossipPGAStrategy  # these settings have the name gossip_pga
     init_args:
       topology: one_peer_exponential  # or class_path: lightning_sgd.Torus, init_args: {rows: 4}
       period: 6                     # steps between global averages; null for gossip only
-      lr_compensation: true         # keeps DDP's learning rate under Adam; needs a period
   log_every_n_steps: 10
   logger:
     class_path: lightning.pytorch.loggers.CSVLogger

@@ -22,13 +22,11 @@ trainer:
   max_epochs: 15
   accelerator: cpu                  # the model is too small to need a GPU
   devices: 2                        # ranks; the strategy has no effect with 1
-  strategy:                         # the paper's rule; to keep DDP's learning rate under Adam, use overlap_local_sgd_int2
+  strategy:
     class_path: lightning_sgd.OverlapLocalSGDStrategy
     init_args:
       period: 2                     # steps that overlap with each all-reduce
-      pullback: 0.6
-      anchor_momentum: 0.7
-      lr_compensation: true         # otherwise the effective learning rate is 0.69 * lr
+      # outer_optimizer: average    # the paper's anchor, instead of the delayed average
   log_every_n_steps: 10
   logger:
     class_path: lightning.pytorch.loggers.CSVLogger

@@ -201,6 +201,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         expect(0 <= loss_smoothing < 1, "loss_smoothing", "in [0, 1)", loss_smoothing, remedy)
         self.period, self.adaptive, self.loss_smoothing = period, adaptive, loss_smoothing
         self._expect_period()
+        self._choose_for_adam({})
         self._warned = False
         self.in_background = order == "overlap"
         self.wire_dtype = torch.bfloat16 if wire_dtype == "bfloat16" else None

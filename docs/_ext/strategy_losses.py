@@ -21,9 +21,12 @@ HEADER = ("Strategy", *MODELS, "Fewer bytes")
 STRATEGIES = {
     "int2": ("local_sgd_int2", "local_sgd"),
     "overlap, int2": ("overlap_local_sgd_int2", "overlap_local_sgd"),
-    "overlap": ("overlap_local_sgd", "overlap_local_sgd"),
-    "gossip, compensated": ("gossip_pga_compensated", "gossip_pga"),
-    "gossip": ("gossip_pga", "gossip_pga"),
+    "overlap": (
+        'OverlapLocalSGDStrategy(outer_optimizer="average", lr_compensation=False)',
+        "overlap_local_sgd",
+    ),
+    "gossip, compensated": ("gossip_pga", "gossip_pga"),
+    "gossip": ("GossipPGAStrategy(lr_compensation=False)", "gossip_pga"),
     "Byzantine": ("ByzantineStrategy(num_byzantine=1)", "byzantine"),
 }
 """The name and the card, by the setting's name in the study."""
@@ -62,4 +65,6 @@ def lead(results: Results, card: str) -> str:
         "This is the test loss relative to DDP's on [five small models](../evidence.md#choosing-a-strategy), "
         "with four ranks, IID data, equal steps and DDP's learning rate:"
     )
+    if card != "byzantine":
+        conditions = conditions.removesuffix(":") + ', measured with `optimizer_state="keep"`:'
     return "\n".join([conditions, "", *lines])

@@ -68,6 +68,8 @@ class Control(ParameterAveragingStrategy):
         period: Steps from one boundary to the next.
     """
 
+    period: int
+
     def __init__(self, period: int) -> None:
         settings = {**OURS, "process_group_backend": None, "initial_weights": "broadcast"}
         super().__init__(buffers="average", optimizer_state="keep", **settings)

@@ -89,9 +89,6 @@ def _cluster_settings(plan: Plan) -> Iterator[Decision]:
     if plan.overlaps:
         why = f"of F = {plan.fragments} fragments in turn, each exchanged while training continues"
         yield Decision("outer step", "delayed average", why)
-    if not plan.is_exact:
-        why = "averaging shortens the steps of Adam and Muon; SGD is left as it is"
-        yield Decision("compensation", "on", why)
     if plan.other_seconds:
         what = "broadcast buffers and gathered sparse gradients" if plan.is_exact else "buffers"
         yield Decision(

@@ -87,7 +87,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     compression: Compression | None = None
     make_outer: MakeOptimizer | None = None
     drift_correction = False
-    period: int | dict[int, int] | None
+    period: int | dict[int, int] | None = None
     _has_changed = False  # whether this step has frozen or unfrozen a layer
     _clipping: UserClipping | None = None
     warmup_steps = 0
@@ -101,7 +101,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         *,
         buffers: BufferPolicy,
         optimizer_state: OptimizerStatePolicy | Auto,
-        lr_compensation: bool | Auto,
+        lr_compensation: bool | Auto = False,
         **settings: Any,
     ) -> None:
         super().__init__(**settings)
@@ -152,6 +152,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         remedy = "Raise the period, or lower the number of fragments."
         fits = fragments == 1 or (isinstance(period, int) and fragments <= period)
         expect(fits, "fragments", "1, or at most `period` if that is constant", fragments, remedy)
+        self._choose_for_adam({})
 
     def _set_period(self, period: int | dict[int, int] | None) -> None:
         self.period = period
@@ -206,7 +207,10 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         return saved.own.keys() >= set(self.own_keys)
 
     def _choose(self, saved: SavedRun | None) -> None:
-        choices = {} if saved is None else saved.choices
+        self._choose_for_adam({} if saved is None else saved.choices)
+
+    def _choose_for_adam(self, choices: Mapping[str, Any]) -> None:
+        """Turn on what optimizers such as Adam need, where that is possible and no earlier choice stands."""
         has_rounds = self.period is not None
         if "optimizer_state" in self._automatic:
             self.state_policy = choices.get("optimizer_state", "match" if has_rounds else "keep")
@@ -352,7 +356,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
 
     def on_train_start(self) -> None:
         """Say if the period is too long or a further ``fit`` starts the method anew, and write the start message."""
-        if self.num_replicas > MIN_REPLICAS and self._is_measured():
+        if self.num_replicas > MIN_REPLICAS and self._reports_factor():
             self._warn_of_long_period()
         trainer, has_outer = self._trainer, self.make_outer is not None
         if (

@@ -37,7 +37,7 @@ from lightning_sgd.strategies.overlap_local_sgd.anchor import AnchorRound
 from lightning_sgd.strategies.overlap_local_sgd.delayed_rounds import DelayedRound
 
 EvaluatedModel: TypeAlias = Literal["mean", "anchor", "local"]
-_OuterRule: TypeAlias = Literal["auto", "delayed_average", "average", "nesterov", "adam"]
+_OuterRule: TypeAlias = Literal["auto", "average", "delayed_average", "nesterov", "adam"]
 _StatePolicy: TypeAlias = Literal["auto", "match", "keep"]
 
 PULLBACK, ANCHOR_MOMENTUM = 0.6, 0.7
@@ -69,7 +69,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
 
     Cost per rank: 2(n − 1)/n times the bytes of the parameters (32 bits or more) every τ steps, in the background. It
     keeps one copy of the parameters, two copies of the fragment in flight, and the state of an outer optimizer. The
-    anchor needs three copies; with ``fragments``, a fourth during validation. Saving adds two.
+    anchor needs three copies. Validation adds one, except with an anchor of one fragment. Saving adds two.
 
     A resumed run keeps what the checkpoint's run has chosen for the arguments that are ``auto``.
 
@@ -180,6 +180,10 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         optimizer_state: _StatePolicy = "auto",
     ) -> None:
         expect_one_of(optimizer_state, _StatePolicy, "optimizer_state", "The default is 'auto'.")
+        # The configs that 0.7.0 has saved give all three, and have no `optimizer_state`. They keep their meaning.
+        is_saved_config = None not in (pullback, anchor_momentum) and outer_optimizer != "auto"
+        if is_saved_config and optimizer_state == "auto":
+            optimizer_state = "keep"
         super().__init__(
             buffers=buffers,
             optimizer_state=optimizer_state,
@@ -219,7 +223,9 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         outer = "average" if outer_optimizer == "delayed_average" else outer_optimizer
         self._set_rounds(period, outer, outer_lr, fragments, compression)
         self._set_rule(outer_optimizer)
-        self._measures_anchor = True
+        self._measures_anchor = not is_saved_config
+        if not is_saved_config:
+            self._automatic.add("measures_anchor")
         if not self._has_anchor:
             self._expect_no_anchor()
 
@@ -237,10 +243,12 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         return "delayed" in saved.own or _saved_anchor(saved)
 
     def _choose(self, saved: SavedRun | None) -> None:
+        choices = {} if saved is None else saved.choices
         had_anchor = saved is not None and _saved_anchor(saved)
         if "outer_optimizer" in self._automatic:
             self._set_rule("average" if had_anchor else "delayed_average")
-        self._measures_anchor = saved is None or not had_anchor or saved.choices["measures_anchor"]
+        if "measures_anchor" in self._automatic:
+            self._measures_anchor = not had_anchor or choices["measures_anchor"]
         super()._choose(saved)
 
     def _choices(self) -> dict[str, Any]:

@@ -84,7 +84,7 @@ CASES.append(param("LocalSGDStrategy-drift", DRIFT))
 INT2 = quiet_case(
     "LocalSGDStrategy",
     compression="int2",
-    lr_compensation=True,
+    config={"optimizer": {"class_path": "torch.optim.Adam"}},
     period={0: 1, 1: 3},
     buffers="local",
 )

@@ -103,7 +103,7 @@ ADAPTIVE = {"period": 2, "adaptive": True, "adaptive_warmup_steps": 3, "max_peri
 IN_FLIGHT = {"topology": "ring", "order": "overlap"}
 NESTEROV = {"period": 3, "outer_optimizer": "nesterov"}
 ADAM = {"period": 3, "outer_optimizer": "adam", "fragments": 3}
-ANCHOR = {"period": 2, "lr_compensation": True}
+ANCHOR = {"period": 2, "outer_optimizer": "average"}
 WITH_STATE = [  # the strategy, its ranks, the steps to resume from, and its settings
     ("LocalSGDStrategy", 2, [5], NESTEROV),
     ("LocalSGDStrategy", 2, [5], ADAM),
@@ -114,7 +114,7 @@ WITH_STATE = [  # the strategy, its ranks, the steps to resume from, and its set
     ("OverlapLocalSGDStrategy", 2, [5], NESTEROV),
     ("OverlapLocalSGDStrategy", 2, [5], ADAM),
     ("OverlapLocalSGDStrategy", 2, [5], {**NESTEROV, "warmup_steps": 3, "fragments": 2}),
-    ("OverlapLocalSGDStrategy", 2, [5], {"period": 3, "fragments": 3}),
+    ("OverlapLocalSGDStrategy", 2, [5], {**ANCHOR, "period": 3, "fragments": 3}),
     ("GossipPGAStrategy", 4, [5], {**IN_FLIGHT, "period": 6}),
     ("GossipPGAStrategy", 4, [5], {"topology": "one_peer_exponential", "period": None}),
     ("GossipPGAStrategy", 2, [2], {**IN_FLIGHT, "period": None, "wire_dtype": "bfloat16"}),

@@ -100,7 +100,7 @@ def by_hand(kind, num_ranks, method):
 
 METHODS = {
     "average": partial(LocalSGDStrategy, period=2),
-    "anchor": OverlapLocalSGDStrategy,
+    "anchor": partial(OverlapLocalSGDStrategy, outer_optimizer="average", lr_compensation=False),
     "delayed": partial(OverlapLocalSGDStrategy, outer_optimizer="nesterov"),
 }
 
@@ -134,7 +134,7 @@ def test_slices_are_quantized_as_the_whole_model_is(tmp_path):
         partial(
             LocalSGDStrategy, period=2, fragments=2, outer_optimizer="adam", compression="int4"
         ),
-        partial(OverlapLocalSGDStrategy, fragments=2, compression="int8"),
+        partial(OverlapLocalSGDStrategy, pullback=0.6, fragments=2, compression="int8"),
     ]
     expected = train_each(tmp_path, 2, [(each, Whole) for each in strategies])
     runs = [(partial(each, ranks_per_replica=2), Whole) for each in strategies]

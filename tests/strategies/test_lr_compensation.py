@@ -1,7 +1,6 @@
-"""The compensation of the learning rate, and rounds of few bits, against a loop in plain PyTorch and NumPy."""
+"""The compensation of the learning rate, matched second moments and few bits, against a loop in plain PyTorch and NumPy."""
 
 import json
-import re
 from functools import partial
 from pathlib import Path
 
@@ -11,6 +10,7 @@ import torch
 from lightning.pytorch import Callback
 from lightning.pytorch.loggers import CSVLogger
 from support import few_bits, replica_checkpoints
+from support.checkpoint_training import SaveEvery
 from support.replica_training import (
     EXACT,
     Sharded,
@@ -21,6 +21,7 @@ from support.replica_training import (
     on_ranks,
     train_each,
 )
+from support.second_moments import Matching
 from support.training import loss_of, trainer
 from support.waiting import HANG_TIMEOUT
 from torch.multiprocessing.reductions import StorageWeakRef
@@ -36,9 +37,13 @@ from lightning_sgd.functional.distributed.lr_compensation import sample
 from lightning_sgd.strategies._averaging.displacement import SampledDisplacement
 
 LR, DECAY = 0.02, 0.3
-LOCAL = partial(LocalSGDStrategy, period=2, lr_compensation=True)
-DELAYED = partial(OverlapLocalSGDStrategy, outer_optimizer="delayed_average", lr_compensation=True)
-GOSSIP = partial(GossipPGAStrategy, topology="ring", period=3, lr_compensation=True)
+LOCAL = partial(LocalSGDStrategy, period=2)
+DELAYED = OverlapLocalSGDStrategy
+ANCHOR = partial(OverlapLocalSGDStrategy, outer_optimizer="average")
+GOSSIP = partial(GossipPGAStrategy, topology="ring", period=3)
+LONG = {"max_epochs": 6}
+NUM_STEPS = 42
+"""Of these epochs. The second moments are matched twice in them."""
 
 
 class Scheduled(Whole):
@@ -72,25 +77,57 @@ def step_by_hand(x, modules, optimizers, step, factor):
     return np.stack(moves)
 
 
-def by_hand(num_ranks, kind, *, is_delayed, weight=0.1):
-    """Return the weights of each rank after each step of two epochs with period 2, and the last factor."""
+def by_hand(num_ranks, kind, *, is_delayed, is_on=True):
+    """Return the weights of each rank after each step with period 2, and the last factor."""
     modules = [Whole() for _ in range(num_ranks)]
     optimizers = [torch.optim.Adam(each.parameters(), 1.0, eps=1e-5) for each in modules]
+    matching = Matching(optimizers, delay=4 if is_delayed else 0, is_rounded=kind is not None)
+    weight = 0.1 if is_on else 0.0
     z = parameters_to_vector(modules[0].parameters()).detach().numpy()
     sizes = [each.numel() for each in modules[0].parameters()]
     x, exchange = np.stack([z] * num_ranks), few_bits.Exchange(kind, sizes)
     factor, last_ratio, begun, trace = 1.0, 1.0, None, []
-    for step in range(14):
+    for step in range(NUM_STEPS):
         x = x + step_by_hand(x, modules, optimizers, step, factor)
         if step % 2:
             if (ends := begun if is_delayed else x) is not None:
                 mean = exchange(moves := ends - z)
                 z, x = z + mean, x - moves + mean
                 factor += weight * (last_ratio - factor)
-                ratio = np.sqrt((moves**2).sum() / (moves @ mean).sum())
-                last_ratio = np.clip(ratio, 1, num_ranks**0.5)
+                squared = (moves**2).sum()
+                last_ratio = np.clip((moves @ mean).sum() / squared, 1 / num_ranks, 1) ** -0.5
             begun = x.copy()
+            if is_on:
+                matching.after_round(step + 1)
         trace.append(x.copy())
+    return torch.tensor(np.stack(trace, axis=1)), factor
+
+
+def anchor_by_hand(alpha=0.6, beta=0.7):
+    """Return the same for the paper's rule; it sums each rank's steps directly."""
+    modules = [Whole() for _ in range(4)]
+    optimizers = [torch.optim.Adam(each.parameters(), 1.0, eps=1e-5) for each in modules]
+    matching = Matching(optimizers, delay=4)
+    z = parameters_to_vector(modules[0].parameters()).detach().numpy()
+    x, velocity, mean = np.stack([z] * 4), 0.0, z
+    factor, ratios, trace = 1.0, [], []
+    moves = np.zeros_like(x)
+    for step in range(NUM_STEPS):
+        move = step_by_hand(x, modules, optimizers, step, factor) * (1 - alpha * beta) / (1 - alpha)
+        moves += move
+        x = x + move
+        if step % 2:
+            velocity = beta * 0.9**2 * velocity + mean - z
+            z = z + velocity
+            x = (1 - alpha) * x + alpha * z
+            mean = x.mean(axis=0)
+            ratios.append(np.linalg.norm(moves) / (2 * np.linalg.norm(moves.mean(axis=0))))
+            # The first round is not measured. A mean takes one round to arrive, and the sums another.
+            if len(ratios) > 3:
+                factor += 0.1 * (min(ratios[-3], 2.0) - factor)
+            moves[:] = 0
+            matching.after_round(step + 1)
+        trace.append(x)
     return torch.tensor(np.stack(trace, axis=1)), factor
 
 
@@ -98,9 +135,17 @@ def by_hand(num_ranks, kind, *, is_delayed, weight=0.1):
 def test_every_step_is_that_of_the_plain_loop(tmp_path):
     settings = [(None, True), ("int2", True), ("int1", True), ("int2", False), ("int1", False)]
     cases = [(strategy, *each) for strategy in (LOCAL, DELAYED) for each in settings]
-    runs = [(partial(make, compression=x, lr_compensation=on), Scheduled) for make, x, on in cases]
-    for (strategy, kind, is_on), ranks in zip(cases, train_each(tmp_path, 4, runs), strict=True):
-        trace, factor = by_hand(4, kind, is_delayed=strategy is DELAYED, weight=0.1 * is_on)
+    cases.append((ANCHOR, None, True))
+    off = {"lr_compensation": False, "optimizer_state": "keep"}
+    runs = [
+        (partial(make, compression=x, **({} if on else off)), Scheduled) for make, x, on in cases
+    ]
+    results = train_each(tmp_path, 4, runs, **LONG)
+    for (strategy, kind, is_on), ranks in zip(cases, results, strict=True):
+        if strategy is ANCHOR:
+            trace, factor = anchor_by_hand()
+        else:
+            trace, factor = by_hand(4, kind, is_delayed=strategy is DELAYED, is_on=is_on)
         torch.testing.assert_close(torch.stack([x["trace"] for x in ranks]), trace, **EXACT)
         (logged,) = {x["metrics"].get("comm/lr_factor") for x in ranks}
         assert logged == (pytest.approx(factor) if is_on else None)
@@ -112,10 +157,11 @@ def gossip_by_hand(order, averaged):
     modules = [Whole() for _ in range(4)]
     optimizers = [torch.optim.Adam(each.parameters(), 1.0, eps=1e-5) for each in modules]
     x = np.stack([parameters_to_vector(each.parameters()).detach().numpy() for each in modules])
+    matching = Matching(optimizers)
     ring = sum(np.roll(np.eye(4), hop, axis=1) for hop in (-1, 0, 1)) / 3
     factor = last_ratio = 1.0
     moves, trace = np.zeros_like(x), []
-    for step in range(14):
+    for step in range(NUM_STEPS - 1):
         move = step_by_hand(x, modules, optimizers, step, factor)
         moves += move
         if step in averaged:
@@ -124,6 +170,7 @@ def gossip_by_hand(order, averaged):
             last_ratio = np.linalg.norm(moves) / (2 * np.linalg.norm(moves.mean(axis=0)))
             last_ratio = min(last_ratio, 2.0)
             moves[:] = 0
+            matching.after_round(step + 1)
         elif order == "overlap":
             x = ring @ x + move
         else:
@@ -152,12 +199,15 @@ def test_gossip_takes_the_steps_of_the_plain_loop_and_resumes_bitwise(tmp_path):
             folder = tmp_path / str(index)
             run = partial(replica_checkpoints.fit, folder, rank, 4, strategy, module, max_steps=13)
             assert torch.equal(run()[0], run(resume=folder / "4.ckpt")[0])
-        return [fit(tmp_path, rank, 4, x, Scheduled, val_check_interval=4) for x in strategies]
+        settings = {"val_check_interval": 4, "max_steps": NUM_STEPS - 1, **LONG}
+        return [fit(tmp_path, rank, 4, x, Scheduled, **settings) for x in strategies]
 
     runs = zip(*on_ranks(tmp_path, 4, work), strict=True)
     for (order, adaptive), ranks in zip(cases, runs, strict=True):
         found = torch.stack([x["trace"] for x in ranks])
-        averaged = [step for step in range(14) if torch.equal(found[0, step], found[1, step])]
+        averaged = [
+            step for step in range(NUM_STEPS - 1) if torch.equal(found[0, step], found[1, step])
+        ]
         assert (len(set(np.diff(averaged))) > 1) == adaptive
         trace, factor = gossip_by_hand(order, averaged)
         torch.testing.assert_close(found, trace, **EXACT)
@@ -175,12 +225,13 @@ def test_replicas_of_two_ranks_train_as_single_ones(tmp_path):
         partial(DELAYED, fragments=2, compression="int1", warmup_steps=1),
         partial(GOSSIP, order="overlap"),
         GOSSIP,
+        DELAYED,
         partial(LOCAL, fragments=2),
     ]
-    expected = train_each(tmp_path, 2, [(each, Scheduled) for each in strategies])
+    expected = train_each(tmp_path, 2, [(each, Scheduled) for each in strategies], max_epochs=3)
     pairs = [partial(each, ranks_per_replica=2) for each in strategies]
-    runs = list(zip([*pairs, pairs[0]], [Scheduled] * 3 + [ShardedScheduled] * 3, strict=True))
-    *found, sharded = train_each(tmp_path, 4, runs)
+    runs = list(zip([*pairs, pairs[0]], [Scheduled] * 3 + [ShardedScheduled] * 4, strict=True))
+    *found, sharded = train_each(tmp_path, 4, runs, max_epochs=3)
     for actual, single in zip(found, expected, strict=True):
         assert_same_run(actual, single)
     # Shards have other blocks, and so other rounding errors.
@@ -193,7 +244,7 @@ def test_replicas_of_two_ranks_train_as_single_ones(tmp_path):
 
 @pytest.mark.ranks
 def test_hooks_see_the_users_learning_rate_under_the_anchor_too(tmp_path):
-    anchor = partial(OverlapLocalSGDStrategy, compression="int2")
+    anchor = partial(ANCHOR, compression="int2")
     runs = [(partial(anchor, lr_compensation=is_on), Scheduled) for is_on in (True, False)]
     start = parameters_to_vector(Whole().parameters()).detach()
     on, off = (ranks[0]["trace"][0] - start for ranks in train_each(tmp_path, 2, runs))
@@ -207,10 +258,14 @@ class WithSGD(Whole):
 
 @pytest.mark.ranks
 def test_sgd_trains_as_without_it(tmp_path):
-    runs = [(partial(LOCAL, lr_compensation=is_on), WithSGD) for is_on in (True, False)]
-    (on, _), (off, _) = train_each(tmp_path, 2, runs)
-    assert torch.equal(on["trace"], off["trace"])
+    off = partial(LOCAL, lr_compensation=False, optimizer_state="keep")
+    runs = [(each, WithSGD) for each in (partial(LOCAL, lr_compensation=True), LOCAL, off)]
+    (on, _), (default, _), (off, _) = train_each(tmp_path, 2, runs, max_epochs=3)
+    for each in on, default:
+        assert torch.equal(each["trace"], off["trace"])
+        assert each["num_bytes"] == off["num_bytes"]
     assert on["metrics"]["comm/lr_factor"] == 1
+    assert "comm/lr_factor" not in default["metrics"]
 
 
 class Signs(Whole):
@@ -222,12 +277,12 @@ class Signs(Whole):
         super().__init__()
         torch.manual_seed(0)
         self.net = torch.nn.Embedding(160, 256, dtype=dtype)
-        self.num_shared, self.lr = int(160 * agreeing), lr
+        self.num_shared, self.lr = int(256 * agreeing), lr
 
     def training_step(self, batch, batch_idx):
         rngs = (np.random.default_rng([batch_idx, x]) for x in (0, 1 + self.global_rank))
         shared, own = (torch.tensor(rng.normal(size=(160, 256))) for rng in rngs)
-        own[: self.num_shared] = shared[: self.num_shared]
+        own[:, : self.num_shared] = shared[:, : self.num_shared]
         return (self.net.weight * own).sum()
 
     def configure_optimizers(self):
@@ -275,7 +330,7 @@ class SignsAndFlicker(Signs):
 def run_signs(folder, num_ranks, strategy, module, num_steps=50, period=1):
     """Return the last factor, and on rank 0 the stored start and end messages."""
     settings = {"max_epochs": 1, "limit_val_batches": 0, "log_every_n_steps": 10}
-    strategy = strategy(period=period, timeout=HANG_TIMEOUT)
+    strategy = strategy(period=period, optimizer_state="keep", timeout=HANG_TIMEOUT)
     logger = CSVLogger(folder)
     run = trainer(folder, devices=num_ranks, strategy=strategy, logger=logger, **settings)
     run.fit(module, range(num_steps))
@@ -294,27 +349,26 @@ def test_the_factor_is_that_of_the_closed_form(tmp_path, kind, is_full_matrix):
     if not is_full_matrix:
         fractions = fractions[:2] if kind else fractions[2:]
 
-    gossips = [
+    others = [
         (GOSSIP, SignsAndLoads),
         (partial(GOSSIP, order="overlap"), SignsOfTwoOptimizers),
         (partial(GOSSIP, order="overlap", wire_dtype="bfloat16"), SignsAndFlicker),
+        (LOCAL, SignsAndLoads),
+        (partial(LOCAL, fragments=3), SignsOfTwoOptimizers),
+        (partial(LOCAL, fragments=2), SignsAndFlicker),
     ]
-    gossips = [partial(run_signs, tmp_path, 3, x, y(0.3), 100, 3) for x, y in gossips if not kind]
+    others = [partial(run_signs, tmp_path, 3, x, y(0.3), 100, 3) for x, y in others if not kind]
 
     def work(rank):
         on = [run_signs(tmp_path, 3, strategy, Signs(x)) for x in fractions]
-        off = partial(strategy, lr_compensation=False)
-        said = [run_signs(tmp_path, 3, off, Signs(x))[1:] for x in (0.95, 0.0)]
-        return on + [run() for run in gossips], said
+        return on + [run() for run in others]
 
-    on, ((advised, agreeing), (_, independent)) = on_ranks(tmp_path, 3, work)[0]
-    fractions += (0.3,) * len(gossips)
-    for fraction, (factor, start, end) in zip(fractions, on, strict=True):
+    results = on_ranks(tmp_path, 3, work)[0]
+    fractions += (0.3,) * len(others)
+    for fraction, (factor, start, end) in zip(fractions, results, strict=True):
         assert factor == pytest.approx((fraction + (1 - fraction) / 3) ** -0.5, rel=0.02)
         assert start.startswith("learning rate compensated for Adam; 3 ranks")
-        assert "lr_compensation" not in start + end + agreeing
-    assert advised.endswith("pass `lr_compensation=True`, as `local_sgd_int2` does.")
-    assert re.search(r"about 1\.7×.*`lr_compensation=True`", independent), independent
+        assert "lr_compensation" not in start + end
 
 
 @pytest.mark.ranks
@@ -361,6 +415,7 @@ class ShardedTied(Tied, replica_checkpoints.ShardedTied):
         partial(LOCAL, period=1, compression="int1"),
         partial(DELAYED, period=1, compression="int2"),
         partial(GOSSIP, order="overlap"),
+        partial(ANCHOR, period=3, fragments=3),
     ],
 )
 def test_a_run_resumes_bitwise(tmp_path, strategy, module):
@@ -369,8 +424,11 @@ def test_a_run_resumes_bitwise(tmp_path, strategy, module):
     )
 
     def work(rank):
-        run = partial(replica_checkpoints.fit, tmp_path, rank, 4, pairs, module, max_steps=13)
-        assert torch.equal(run()[0], run(resume=tmp_path / "4.ckpt")[0])
+        run = partial(replica_checkpoints.fit, tmp_path, rank, 4, pairs, module, max_steps=37)
+        # After step 17, the second moments are on their way if they travel in the background.
+        expected, _ = run(callbacks=[SaveEvery(tmp_path, [17])])
+        for name in "4.ckpt", "17.ckpt":
+            assert torch.equal(expected, run(resume=tmp_path / name)[0])
 
     on_ranks(tmp_path, 4, work)
 
@@ -397,16 +455,20 @@ def test_the_feedback_of_another_format_is_rotated(tmp_path):
 @pytest.mark.parametrize(
     "strategy", [LocalSGDStrategy, OverlapLocalSGDStrategy, ElasticLocalSGDStrategy]
 )
-def test_it_is_off_by_default_and_with_an_outer_optimizer(strategy):
-    assert not strategy().lr_compensation
+def test_it_is_on_by_default_but_not_with_an_outer_optimizer(strategy):
+    assert strategy().lr_compensation
+    assert not strategy(outer_optimizer="nesterov").lr_compensation
     with pytest.warns(UserWarning, match="no effect with an outer optimizer"):
         assert not strategy(outer_optimizer="nesterov", lr_compensation=True).lr_compensation
 
 
 @pytest.mark.parametrize("strategy", [LOCAL, GOSSIP])
 def test_it_needs_rounds(strategy):
+    assert not strategy(period=None).lr_compensation
     with pytest.raises(ValueError, match="false without a period"):
-        strategy(period=None)
+        strategy(period=None, lr_compensation=True)
+    with pytest.raises(ValueError, match="'keep' without a period"):
+        strategy(period=None, optimizer_state="match")
 
 
 def test_a_sample_is_the_same_in_any_memory_format_and_copies_no_tensor():

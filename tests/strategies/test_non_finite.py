@@ -100,7 +100,11 @@ def message(place, ranks="rank 1"):
         ),
         (partial(GossipPGAStrategy, period=4), torch.nan, "round after step 4"),
         (partial(local, compression="int2", lr_compensation=True), torch.nan, "round after step 4"),
-        (partial(OverlapLocalSGDStrategy, compression="int1"), torch.inf, "round after step 4"),
+        (
+            partial(OverlapLocalSGDStrategy, pullback=0.6, compression="int1"),
+            torch.inf,
+            "round after step 4",
+        ),
     ],
     ids=["plain", "fragments", "int4", "final", "anchor", "delayed", "gossip", "int2", "int1"],
 )
@@ -243,7 +247,13 @@ def raise_on_nan(run, module, *_):
         (local, 1, True, {}, message("consensus after step 3")),
         (local, 0, "link", {}, message("consensus after step 3", "rank 0")),
         (local, 0, "link", {"on_train_batch_end": raise_on_nan}, "the user's own check"),
-        (partial(OverlapLocalSGDStrategy, eval_model="anchor"), 1, True, {}, "from rank 1"),
+        (
+            partial(OverlapLocalSGDStrategy, pullback=0.6, eval_model="anchor"),
+            1,
+            True,
+            {},
+            "from rank 1",
+        ),
     ],
     ids=["healthy writer", "faulty writer", "other error", "anchor"],
 )

@@ -193,7 +193,10 @@ def test_the_peak_is_a_fragment(tmp_path, fragments):
         ({"outer_optimizer": "nestrov"}, r"`outer_optimizer` to be one of .* Did you mean 'nest"),
         ({"outer_optimizer": "adam", "outer_lr": 0.0}, r"`outer_lr` to be positive, got 0.0"),
         ({"fragments": 0}, r"`fragments` to be at least 1, got 0"),
-        ({"fragments": 9}, r"`fragments` to be 1, or at most `period` if that is constant, got 9"),
+        (
+            {"fragments": 9, "period": 8},
+            r"`fragments` to be 1, or at most `period` if that is constant, got 9",
+        ),
         ({"fragments": 2, "period": {0: 4}}, r"`fragments` to be 1, or at most `period` if that"),
         ({"period": None, "outer_optimizer": "adam"}, r"`outer_optimizer` to be 'average' with"),
     ],

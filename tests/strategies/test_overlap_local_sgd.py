@@ -41,11 +41,12 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning"),
 ]
 STEPS = 2 * NUM_BATCHES
+PAPER = {"outer_optimizer": "average", "lr_compensation": False}
 SIZE = (4 * 8 + 8 + 8 + 1) * 4 + 2 * 4  # parameters, and the tag
 
 
 def overlap(**settings):
-    return OverlapLocalSGDStrategy(**{**FORK, **settings})
+    return OverlapLocalSGDStrategy(**{**FORK, **PAPER, **settings})
 
 
 def boundary_matrix(m, alpha):

@@ -19,10 +19,11 @@ from lightning_sgd.strategies._checkpoints.contents import KEY
 NESTEROV = partial(torch.optim.SGD, lr=0.7, momentum=0.9, nesterov=True)
 ADAM = partial(torch.optim.Adam, lr=0.01, betas=(0.9, 0.99), eps=1e-3)
 PLAIN = partial(torch.optim.SGD, lr=1.0)
+PAPER = {"outer_optimizer": "average", "lr_compensation": False}
 
 
 def overlap(**settings):
-    return OverlapLocalSGDStrategy(**{**FORK, **settings})
+    return OverlapLocalSGDStrategy(**{**FORK, **PAPER, **settings})
 
 
 def close(trace, expected):
@@ -224,9 +225,9 @@ def test_the_peak_is_a_fragment(tmp_path, settings):
     [
         (
             {"pullback": 0.5},
-            r"`pullback` to be unset with an outer optimizer, got 0.5. An out",
+            r"`pullback` to be unset without the anchor, got 0.5. Remove",
         ),
-        ({"anchor_momentum": 0.0}, r"`anchor_momentum` to be unset with an outer optimizer"),
+        ({"anchor_momentum": 0.0}, r"`anchor_momentum` to be unset without the anchor"),
         (
             {"fragments": 9, "period": 8},
             r"`fragments` to be 1, or at most `period` if that is constant",

@@ -42,7 +42,8 @@ SHARDED = partial(LOCAL, ranks_per_replica=2)
 ABOVE_DDP = {
     "local": (LOCAL, 0.5),
     "diloco": (DILOCO, 3.8),
-    "overlap": (OverlapLocalSGDStrategy, 2.5),
+    "anchor": (partial(OverlapLocalSGDStrategy, outer_optimizer="average"), 2.5),
+    "delayed": (OverlapLocalSGDStrategy, 3.3),  # whose buffers are in use during a validation
     "gossip": (GossipPGAStrategy, 1.4),
     "byzantine": (ByzantineStrategy, 1.5),
 }

@@ -35,7 +35,7 @@ METHODS = {
     "drift": partial(LocalSGDStrategy, period=3, drift_correction=True),
     "tail": partial(LocalSGDStrategy, period=None, average="tail"),
     "delayed": partial(OverlapLocalSGDStrategy, outer_optimizer="nesterov", compression="int4"),
-    "anchor": partial(OverlapLocalSGDStrategy, period=2, fragments=2),
+    "anchor": partial(OverlapLocalSGDStrategy, period=2, pullback=0.6, fragments=2),
     "gossip": partial(GossipPGAStrategy, "ring", period=5, order="overlap", adaptive=True),
     "byzantine": partial(ByzantineStrategy, "cclip", worker_momentum=0.9),
 }

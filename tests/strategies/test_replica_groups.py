@@ -54,7 +54,7 @@ AVERAGING = {
     "local": partial(LocalSGDStrategy, period=2, warmup_steps=1, optimizer_state="average"),
     "tail": partial(LocalSGDStrategy, period=None, average="tail"),
     "outer": partial(LocalSGDStrategy, period=3, outer_optimizer="adam", fragments=3),
-    "anchor": partial(OverlapLocalSGDStrategy, fragments=2, eval_model="anchor"),
+    "anchor": partial(OverlapLocalSGDStrategy, pullback=0.6, fragments=2, eval_model="anchor"),
     "delayed": partial(OverlapLocalSGDStrategy, outer_optimizer="nesterov", overlap=False),
     "gossip": partial(GossipPGAStrategy, "ring", period=3, order="overlap", adaptive=True),
 }
@@ -402,7 +402,9 @@ def test_all_ranks_name_the_one_that_failed(strategy, module, tmp_path):
 
 
 @pytest.mark.ranks
-@pytest.mark.parametrize("strategy", [LocalSGDStrategy, ByzantineStrategy])
+@pytest.mark.parametrize(
+    "strategy", [partial(LocalSGDStrategy, period=8), ByzantineStrategy], ids=["local", "byzantine"]
+)
 def test_a_rank_that_validates_early_is_reported(strategy, tmp_path):
     early = Happens(1, lambda trainer: trainer.strategy.on_validation_start())
     work = partial(fit, tmp_path, num_ranks=4, strategy=of_two(strategy), callbacks=[early])

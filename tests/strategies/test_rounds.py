@@ -18,13 +18,13 @@ LOCAL, OVERLAP = partial(LocalSGDStrategy, period=2), partial(OverlapLocalSGDStr
 RULES = {
     "average": LOCAL,
     "nesterov": partial(LOCAL, outer_optimizer="nesterov"),
-    "anchor": OVERLAP,
+    "anchor": partial(OVERLAP, outer_optimizer="average", lr_compensation=False),
     "delayed": partial(OVERLAP, outer_optimizer="delayed_average"),
 }
 COMPRESSED = {
     "int4": partial(LOCAL, compression="int4"),
     "fragments": partial(RULES["nesterov"], compression="int8", fragments=2),
-    "anchor-int8": partial(OVERLAP, compression="int8", fragments=2, eval_model="anchor"),
+    "anchor-int8": partial(RULES["anchor"], compression="int8", fragments=2, eval_model="anchor"),
     "delayed-int4": partial(RULES["delayed"], compression="int4"),
 }
 
@@ -224,7 +224,8 @@ def test_a_checkpoint_with_the_layer_in_two_rounds_opens(tmp_path, root, name):
 
     first, second = on_ranks(tmp_path, 2, work)
     found = torch.load(tmp_path / "again.ckpt", weights_only=True)["lightning_sgd"]
-    assert numbers(found.get("shared")) == numbers(expected.get("shared"))
+    assert not found["shared"].pop("choices")["lr_compensation"]
+    assert numbers(found["shared"]) == numbers(expected.get("shared", {}))
     for ours, theirs in zip(found["ranks"], expected["ranks"], strict=True):
         assert set(ours["lightning_sgd"]["own"].pop("alignments", [1])) == {1}  # as it was stored
         assert numbers(ours["lightning_sgd"]["own"]) == numbers(theirs["lightning_sgd"]["own"])

@@ -40,7 +40,10 @@ class EverySecondBatch(Regression):
     [
         (partial(GossipPGAStrategy, period=3), "gossip/consensus_distance"),
         (partial(GossipPGAStrategy, period=2, adaptive=True), "gossip/consensus_distance"),
-        (partial(OverlapLocalSGDStrategy, period=3, fragments=2), "overlap/anchor_distance"),
+        (
+            partial(OverlapLocalSGDStrategy, period=3, pullback=0.6, fragments=2),
+            "overlap/anchor_distance",
+        ),
     ],
 )
 def test_a_distance_does_not_depend_on_the_logging_interval(make, key, module, every, tmp_path):

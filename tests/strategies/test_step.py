@@ -40,11 +40,11 @@ GUIDE = (Path(__file__).parents[2] / "CONTRIBUTING.md").read_text(encoding="utf-
 EXAMPLE = re.search(r"### Writing a strategy.*?```python\n(.*?)```", GUIDE, re.DOTALL)[1]
 PICKLED = Path(__file__).parents[1] / "checkpoints/58f51b58/pickled_strategy/local_sgd.pkl"
 adam = partial(torch.optim.Adam, lr=0.05)
-local = partial(LocalSGDStrategy, period=3)
+local = partial(LocalSGDStrategy, period=3, lr_compensation=False)
 AVERAGING = {
     "int2": partial(local, compression="int2", lr_compensation=True),
     "outer": partial(local, outer_optimizer="nesterov", fragments=3),
-    "overlap": partial(OverlapLocalSGDStrategy, period=3, lr_compensation=True),
+    "overlap": partial(OverlapLocalSGDStrategy, period=3, outer_optimizer="average"),
     "gossip": partial(GossipPGAStrategy, period=3),
 }
 NEED_GRADIENTS = {

@@ -96,7 +96,7 @@ def test_a_constant_infinite_entry_trains_like_a_very_low_one(tmp_path):
     strategies += [
         partial(LocalSGDStrategy, period=2, compression="int8", outer_optimizer="nesterov"),
         partial(LocalSGDStrategy, period=None, average="tail"),
-        partial(OverlapLocalSGDStrategy, period=1),
+        partial(OverlapLocalSGDStrategy, period=1, pullback=0.6),
         partial(OverlapLocalSGDStrategy, period=1, outer_optimizer="adam"),
         partial(GossipPGAStrategy, order="overlap", wire_dtype="bfloat16"),
     ]

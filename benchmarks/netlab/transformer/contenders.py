@@ -76,8 +76,7 @@ CONTENDERS = {
     "local_int4": Contender("Local SGD, int4", _by_host("LocalSGDStrategy", compression="int4")),
     "overlap_int4": Contender(
         "Overlap-Local-SGD, int4",
-        # The default pullback to a stale anchor would undo much of a long round.
-        _by_host("OverlapLocalSGDStrategy", compression="int4", outer_optimizer="delayed_average"),
+        _by_host("OverlapLocalSGDStrategy", compression="int4"),
     ),
     "hierarchical": Contender("HierarchicalModelAverager", Hierarchical),
     "powersgd": Contender("DDP with PowerSGD, rank 4", lambda _: _PowerSGD()),

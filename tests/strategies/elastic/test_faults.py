@@ -387,7 +387,7 @@ def test_all_are_lost_and_resume_from_the_last_checkpoint_of_any(job):
 
 
 def test_a_replica_that_returns_has_the_factor_of_the_others(job):
-    job.settings |= {"compression": "int2", "lr_compensation": True}
+    job.settings |= {"compression": "int2"}
     fault = {"prepare": partial(before_call, Link, "vote", die, 4)}
     results = with_restart(job, 0, 17, fault, model=AdamNet)
     assert_identical(*results)

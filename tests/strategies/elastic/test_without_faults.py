@@ -81,7 +81,9 @@ def test_weights_are_bitwise_those_of_local_sgd(job, num_replicas, size, setting
     own = partial(DirectNet, batch_norm=True) if settings.get("compression") == "int1" else model
     replicas = [job.replica(index, model=own, devices=size) for index in range(num_replicas)]
     results = [each.result() for each in replicas]
-    strategy = LocalSGDStrategy(**settings, ranks_per_replica=size, start_method="fork")
+    strategy = LocalSGDStrategy(
+        **settings, optimizer_state="keep", ranks_per_replica=size, start_method="fork"
+    )
     fixed = job.start(lambda: train(strategy, job.folder, model=model, devices=num_replicas * size))
     assert_identical(fixed.result(), *results)
 

@@ -101,20 +101,21 @@ variants:
     - {period: 3, drift_correction: true, trainer: {precision: 16-mixed, gradient_clip_val: 0.5}}
     - {period: null, average: tail, initial_weights: verify}
     - {period: 3, ranks_per_replica: 2, compression: int4, trainer: &replicas {devices: 4}}
-    - {period: 2, compression: int2, lr_compensation: true, config: *adam}
+    # Second moments are exchanged after step 16, which is before the checkpoint.
+    - {period: 2, compression: int2, trainer: &matched {limit_train_batches: 17}, config: *adam}
     - {trainer: &averaging {callbacks: [{class_path: lightning.pytorch.callbacks.EMAWeightAveraging}]}}
     - {trainer: {callbacks: [{class_path: lightning.pytorch.callbacks.EMAWeightAveraging, init_args: {device: cpu}}]}}
   OverlapLocalSGDStrategy:
     - {period: 3, outer_optimizer: adam, fragments: 2, eval_model: anchor}
-    - {period: 3, fragments: 2, eval_model: anchor, trainer: *half}
+    - {period: 3, outer_optimizer: average, fragments: 2, eval_model: anchor, trainer: *half}
     - {period: 3, outer_optimizer: nesterov, compression: int8}
-    - {outer_optimizer: delayed_average, compression: int1, lr_compensation: true, config: *adam}
+    - {compression: int1, trainer: *matched, config: *adam}
     - {period: 3, outer_optimizer: delayed_average, compression: int4, ranks_per_replica: 2, trainer: *replicas}
-    - {period: 3, ranks_per_replica: 2, trainer: *replicas}
+    - {period: 3, outer_optimizer: average, ranks_per_replica: 2, trainer: {<<: [*replicas, *matched]}, config: *adam}
     - {period: 3, outer_optimizer: nesterov, ranks_per_replica: 2, trainer: *replicas, config: {model: {class_path: support.devices.training.ShardedClassifier, init_args: {hidden_sizes: [8]}}}}
   GossipPGAStrategy:
     - {topology: ring, order: overlap, wire_dtype: bfloat16, trainer: {devices: 3}}
-    - {adaptive: true, period: 2, lr_compensation: true, config: *adam}
+    - {adaptive: true, period: 2, trainer: *matched, config: *adam}
     - {order: overlap, drift_correction: true}
     - {order: overlap, ranks_per_replica: 2, trainer: *replicas}
     - {order: overlap, period: null, trainer: {callbacks: [{class_path: CommunicationMonitor, init_args: {every_n_steps: 2, max_overhead: null}}]}}

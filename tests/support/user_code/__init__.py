@@ -29,7 +29,7 @@ LIKE_DDP = {
     "ShardedStepStrategy": ("ShardedStepStrategy", {}),
     "Byzantine, mean": ("ByzantineStrategy", {"aggregator": "mean"}),
 }
-ANCHOR = {"scale_velocity_with_lr": False}
+ANCHOR = {"scale_velocity_with_lr": False, "lr_compensation": False}
 LIKE_LOOP = {
     "Local SGD": ("LocalSGDStrategy", {}),
     "DiLoCo": ("LocalSGDStrategy", {"outer_optimizer": "nesterov"}),
