@@ -89,35 +89,33 @@ class Setting(NamedTuple):
     cycle: int = 1
 
 
+# The second moments have a row of their own, because they are matched less often than a period ends.
+PLAIN: dict[str, Any] = {"optimizer_state": "keep", "lr_compensation": False}
+LOCAL = partial(sgd.LocalSGDStrategy, **PLAIN)
+OVERLAP = partial(sgd.OverlapLocalSGDStrategy, **PLAIN)
+GOSSIP = partial(sgd.GossipPGAStrategy, **PLAIN)
 SETTINGS = {
     "DDP": Setting(simulation.DDP),
-    "Local SGD, period 8": Setting(partial(sgd.LocalSGDStrategy, period=8), 8),
-    "Local SGD, period 4, int4": Setting(
-        partial(sgd.LocalSGDStrategy, period=4, compression="int4"), 4
+    "Local SGD, period 8": Setting(partial(LOCAL, period=8), 8),
+    "Local SGD, period 8, matched moments": Setting(
+        partial(LOCAL, period=8, optimizer_state="match"), 16
     ),
+    "Local SGD, period 4, int4": Setting(partial(LOCAL, period=4, compression="int4"), 4),
     "Local SGD, period 4, int2, compensated": Setting(
-        partial(sgd.LocalSGDStrategy, period=4, compression="int2", lr_compensation=True), 4
+        partial(LOCAL, period=4, compression="int2", lr_compensation=True), 4
     ),
     "Local SGD, period 4, int1, compensated": Setting(
-        partial(sgd.LocalSGDStrategy, period=4, compression="int1", lr_compensation=True), 4
+        partial(LOCAL, period=4, compression="int1", lr_compensation=True), 4
     ),
     "DiLoCo, period 32, 4 fragments": Setting(
-        partial(sgd.LocalSGDStrategy, period=32, outer_optimizer="nesterov", fragments=4), 32
+        partial(LOCAL, period=32, outer_optimizer="nesterov", fragments=4), 32
     ),
     "Overlap, delayed average, period 4, int4": Setting(
-        partial(
-            sgd.OverlapLocalSGDStrategy,
-            period=4,
-            compression="int4",
-            outer_optimizer="delayed_average",
-        ),
-        4,
+        partial(OVERLAP, period=4, compression="int4"), 4
     ),
-    "Overlap, anchor, period 2": Setting(
-        partial(sgd.OverlapLocalSGDStrategy, outer_optimizer="average"), 2
-    ),
-    "Gossip-PGA": Setting(partial(sgd.GossipPGAStrategy, lr_compensation=False), 6),
-    "Gossip-PGA, compensated": Setting(partial(sgd.GossipPGAStrategy, lr_compensation=True), 6),
+    "Overlap, anchor, period 2": Setting(partial(OVERLAP, outer_optimizer="average"), 2),
+    "Gossip-PGA": Setting(GOSSIP, 6),
+    "Gossip-PGA, compensated": Setting(partial(GOSSIP, lr_compensation=True), 6),
     "Byzantine": Setting(sgd.ByzantineStrategy),
     "Stochastic-Sign": Setting(sgd.StochasticSignStrategy),
     "Stochastic-Sign, error feedback": Setting(
@@ -352,7 +350,8 @@ def main() -> None:
     int2, int1 = time_round("int2")[1] / ours, time_round("int1")[1] / ours
     conditions = (
         f"Counted, not timed: what rank 0 of {args.num_ranks} adds to an AdamW step of a single simulated CUDA device, "
-        "averaged over a period without logging. The model has the 293 tensors of a GPT with 24 layers, in float32. It "
+        "averaged over a period without logging. The learning rate is compensated, and second moments are matched, "
+        "only where a row says so. The model has the 293 tensors of a GPT with 24 layers, in float32. It "
         "has a million weights, and is cut into as many chunks as one with a billion. Each operator that is no view is "
         "one launch, which reads its inputs and writes its outputs once, although CUDA splits a `_foreach` operator "
         "into several. Background threads are included, and the collectives' own kernels and copies are not. "

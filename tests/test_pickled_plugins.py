@@ -71,6 +71,8 @@ def test_a_plugin_that_a_release_has_pickled_works(case, tmp_path, is_full_matri
     today = build(case)
     attributes = {"new": attributes_by_class(today)}
     settings = {k: x for k, x in vars(today).items() if type(x) in (bool, int, float, str)}
+    if "lr_compensation" in settings:  # releases without the argument did not compensate
+        settings["lr_compensation"] = False
     expected = {"new": outcome(case, today, tmp_path)}
     attributes["used"] = (
         attributes["new"] if case in ONLY_IN_MAIN_PROCESS else attributes_by_class(today)

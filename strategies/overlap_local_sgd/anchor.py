@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -47,6 +47,15 @@ class Samples:
     pulled: list[Tensor] = field(default_factory=list)
     resting: list[Tensor] = field(default_factory=list)
     mean: list[Tensor] = field(default_factory=list)
+
+    @classmethod
+    def restore(cls, state: Mapping[str, list[Tensor]], like: Sequence[Tensor]) -> Samples:
+        """Return saved attributes, on the devices of other samples."""
+
+        def moved_to_devices(saved: list[Tensor]) -> list[Tensor]:
+            return [x.to(other.device) for x, other in zip(saved, like, strict=False)]
+
+        return cls(**{name: moved_to_devices(saved) for name, saved in state.items()})
 
 
 @dataclass
@@ -207,10 +216,7 @@ class AnchorRound(Round):
             self.begin_step()
             flats = {"anchor": self.origin.flats[fragment], "velocity": motion.velocity}
             if "samples" in state:
-                like = self._sample(flats["anchor"])
-                for name, saved in state["samples"].items():
-                    values = [x.to(other.device) for x, other in zip(saved, like, strict=False)]
-                    setattr(motion.samples, name, values)
+                motion.samples = Samples.restore(state["samples"], self._sample(flats["anchor"]))
             for key, flat in flats.items():
                 if key in state:
                     copy_all_(flat.buffers, state[key])

@@ -92,8 +92,7 @@ def test_fewer_bits_come_before_a_longer_period(planned, bandwidth, choice, loss
     assert found["loss_gap"] == loss_gap
     assert ("was not measured beyond" in "".join(found["warnings"])) == still_waits
     if choice[0] == "overlap_local_sgd":
-        wanted = {"outer_optimizer": "delayed_average", "fragments": 4, "lr_compensation": True}
-        assert wanted.items() <= arguments_of(found).items()
+        assert arguments_of(found) == {"period": 4, "compression": choice[1], "fragments": 4}
 
 
 @pytest.mark.parametrize("replicas", [2, 3, 5, 6, 8, 10, 16, 17, 64])
@@ -166,7 +165,7 @@ def test_the_tables_of_the_planner_are_the_measured_ones(root):
     assert gaps == round_costs.LOSS_GAPS
     longer = re.search(r"DDP \| (\S+)", (results / "study_text_strategies.md").read_text("utf-8"))
     assert (ddp["test"] / float(longer[1])) ** round_costs.STEPS_EXPONENT == pytest.approx(2, 0.01)
-    row = r"\| Local SGD, period (\d)(?:, (int\d))?[^|]*\| (\d+) \| (\S+)"
+    row = r"\| Local SGD, period (\d)(?:, (int\d))?(?:, compensated)? \| (\d+) \| (\S+)"
     rows = re.findall(row, (results / "strategy_kernels.md").read_text("utf-8"))
     counted = {name or None: (int(h) * int(x), int(h) * float(y)) for h, name, x, y in rows}
     assert counted == round_costs.KERNELS
@@ -300,7 +299,7 @@ def test_a_node_is_a_replica(planned):
     assert found["traffic_bytes_per_node_and_step"] == pytest.approx(sent / 4)
     trainer = yaml.safe_load(found["yaml"])["trainer"]
     assert (trainer["num_nodes"], trainer["devices"]) == (4, 8)
-    settings = {"period": 4, "compression": "int2", "lr_compensation": True}
+    settings = {"period": 4, "compression": "int2"}
     settings |= {"ranks_per_replica": "node", "save_distributed_checkpoint": True}
     assert arguments_of(found) == settings
     small = planned(*CLUSTER, "--parameters", "25M", "--bandwidth", "1gbit")

@@ -51,6 +51,14 @@ def test_fewer_bits_with_compensation_cost_less_than_the_limits(count):
         assert found.peak < int4.peak + 0.01  # its matrix, beside a model of 4 MB
 
 
+@pytest.mark.full_matrix
+def test_matching_second_moments_takes_no_copy_of_the_model(count):
+    kept, matched = count("Local SGD, period 8"), count("Local SGD, period 8, matched moments")
+    assert 10 < matched.launches - kept.launches <= 50
+    assert matched.on_device - kept.on_device < 0.7
+    assert matched.peak < kept.peak + 0.05
+
+
 @pytest.mark.parametrize(
     ("name", "launches", "moved", "peak"),
     [

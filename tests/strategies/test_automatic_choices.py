@@ -14,7 +14,6 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from lightning_sgd import (
     ElasticLocalSGDStrategy,
-    GossipPGAStrategy,
     LocalSGDStrategy,
     MaSS,
     NovoGrad,

@@ -1,4 +1,4 @@
-"""The compensation of the learning rate, matched second moments and few bits, against a loop in plain PyTorch and NumPy."""
+"""The compensation of the learning rate, matched second moments and few bits, against loops in PyTorch and NumPy."""
 
 import json
 from functools import partial

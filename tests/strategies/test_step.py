@@ -45,7 +45,7 @@ AVERAGING = {
     "int2": partial(local, compression="int2", lr_compensation=True),
     "outer": partial(local, outer_optimizer="nesterov", fragments=3),
     "overlap": partial(OverlapLocalSGDStrategy, period=3, outer_optimizer="average"),
-    "gossip": partial(GossipPGAStrategy, period=3),
+    "gossip": partial(GossipPGAStrategy, period=3, lr_compensation=False),
 }
 NEED_GRADIENTS = {
     "byzantine": partial(ByzantineStrategy, "mean"),
@@ -412,7 +412,10 @@ def everything(folder, rank):
         for name, make in AVERAGING.items():
             for module in Wrapped, Direct, Two, TwoDirect:
                 found[name, module.__name__] = run(module(), make)
-        found["compiled"] = run(torch.compile(Wrapped(), backend="eager"), partial(Eager, period=3))
+        found["compiled"] = run(
+            torch.compile(Wrapped(), backend="eager"),
+            partial(Eager, period=3, lr_compensation=False),
+        )
         found["pickled"] = run(Wrapped(), lambda: pickle.loads(PICKLED.read_bytes()))
         found["resumed"] = resumed(Direct, AVERAGING["int2"])
         found["example"] = resumed(Wrapped, example["GrowingPeriodStrategy"])

@@ -16,12 +16,14 @@ each of them. Replicas whose sums agree are left as they are.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
+from lightning_sgd._tensors.devices import upload
 from lightning_sgd._tensors.shards import first_row, is_sharded
 from lightning_sgd.functional.distributed.flat_buffers import elements, real
 from lightning_sgd.functional.precision import accumulation_dtype
@@ -97,13 +99,19 @@ class Marginals:
             # Sums that are zero or not finite give no ratio, and stay as they are.
             fills = (FILL * (wanted - present)).nan_to_num(0.0, 0.0, 0.0).clamp(min=0)
             factors = (wanted / (present + fills)).nan_to_num(1.0, 1.0, 1.0)
+            offsets = fills * factors / self._num_summed(axes)
             lengths = [axis.length for axis in axes]
-            parts = zip(axes, fills.split(lengths), factors.split(lengths), strict=True)
-            for axis, fill, factor in parts:
+            parts = zip(axes, offsets.split(lengths), factors.split(lengths), strict=True)
+            for axis, offset, factor in parts:
                 if (tensor := tensors[axis.owner]) is not None:
                     local = _local(tensor)
-                    local.add_(_along(fill, tensor, axis.dim), alpha=1 / axis.num_summed)
-                    local.mul_(_along(factor, tensor, axis.dim))
+                    along = partial(_along, tensor, axis.dim)
+                    torch.addcmul(along(offset), local, along(factor), out=local)
+
+    def _num_summed(self, axes: Sequence[_Axis]) -> Tensor:
+        counts = torch.tensor([axis.num_summed for axis in axes], dtype=self.dtype, device="cpu")
+        pairs = zip(upload(counts, self.device), axes, strict=True)
+        return torch.cat([count.expand(axis.length) for count, axis in pairs])
 
     @torch.no_grad()
     def _sums(self, tensors: Sequence[Tensor | None], axes: Sequence[_Axis]) -> Tensor:
@@ -127,7 +135,7 @@ def _local(tensor: Tensor) -> Tensor:
     return local
 
 
-def _along(values: Tensor, tensor: Tensor, dim: int) -> Tensor:
+def _along(tensor: Tensor, dim: int, values: Tensor) -> Tensor:
     """View this rank's part of a vector so that it broadcasts along one dimension of a tensor."""
     local = _local(tensor)
     first = first_row(tensor) if is_sharded(tensor) and dim == 0 else 0
