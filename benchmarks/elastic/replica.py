@@ -41,7 +41,7 @@ def train(args: argparse.Namespace, replica: int, data: IDXDataModule) -> None:
         os.environ.update(
             RANK=str(replica), LOCAL_RANK=str(replica), WORLD_SIZE=size, LOCAL_WORLD_SIZE=size
         )
-        strategy = LocalSGDStrategy(PERIOD)
+        strategy = LocalSGDStrategy(PERIOD, optimizer_state="keep")
         callbacks.append(
             ModelCheckpoint(
                 args.folder, "last", every_n_train_steps=PERIOD, enable_version_counter=False

@@ -104,7 +104,9 @@ def _elastic(lab: Lab, replica: int, model: Workload, data: Any, meter: Meter) -
 def _local(lab: Lab, replica: int, model: Workload, data: Any, meter: Meter, **more: Any) -> None:
     os.environ.update(MASTER_ADDR=lab.network.address(0), MASTER_PORT="29500", LOCAL_RANK="0")
     os.environ.update(NODE_RANK=str(replica), GLOO_SOCKET_IFNAME=INTERFACE)
-    strategy = lightning_sgd.LocalSGDStrategy(meter.case.period, outer_optimizer="nesterov", **more)
+    strategy = lightning_sgd.LocalSGDStrategy(
+        meter.case.period, outer_optimizer="nesterov", optimizer_state="keep", **more
+    )
     _fit(strategy, model, data, meter, NUM_REPLICAS)
 
 

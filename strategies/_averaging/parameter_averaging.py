@@ -8,7 +8,6 @@ from abc import ABC
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-import torch
 from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
 from torch import Tensor
 
@@ -24,8 +23,6 @@ from lightning_sgd._lightning.loops import skips_backward
 from lightning_sgd._planning.round_costs import MAX_PRODUCT, MIN_REPLICAS, advised_periods
 from lightning_sgd._run._message import detail
 from lightning_sgd._run.finding import Finding
-from lightning_sgd._tensors.devices import upload
-from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
 from lightning_sgd.functional.distributed.local_sgd import PeriodSchedule
 from lightning_sgd.functional.distributed.outer_optimizer import (
     MakeOptimizer,
@@ -39,6 +36,7 @@ from lightning_sgd.functional.distributed.traffic import PeakBytes
 from lightning_sgd.strategies._averaging.choices import Auto, SavedRun, saved_run
 from lightning_sgd.strategies._averaging.compensation import RAISE_IT, ScaledStep
 from lightning_sgd.strategies._averaging.drift_correction import UserClipping
+from lightning_sgd.strategies._averaging.gradient_means import average_gradients, average_inside
 from lightning_sgd.strategies._averaging.mean_model import (
     BufferPolicy,
     MeanModel,
@@ -49,9 +47,9 @@ from lightning_sgd.strategies._averaging.rounds import Rounds, RoundSettings, re
 from lightning_sgd.strategies._checkpoints import contents
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import short_hash
-from lightning_sgd.strategies._comm.finite_means import FiniteCounterparts, NonFiniteError, count
+from lightning_sgd.strategies._comm.finite_means import FiniteCounterparts
 from lightning_sgd.strategies._comm.replica_groups import Counterparts, ReplicaGroup
-from lightning_sgd.strategies._core.step import Phase, Step
+from lightning_sgd.strategies._core.step import Phase
 from lightning_sgd.strategies._core.unwrapped import InitialWeights, StartMethod, UnwrappedStrategy
 from lightning_sgd.strategies._guards.optimizer_checks import MasterWeightCheck, SharedUpdateCheck
 from lightning_sgd.strategies._guards.reload_watch import ReloadWatch
@@ -139,7 +137,9 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         if outer_lr is not None and outer not in ("nesterov", "adam"):
             warn_no_effect("`outer_lr` applies only to 'nesterov' and 'adam'; remove it.")
         expect_whole(fragments, 1, "fragments", "The default is 1.")
-        self.outer_lr, self.fragments, self.compression = outer_lr, fragments, compression
+        self.outer_lr = outer_lr
+        self.fragments = fragments
+        self.compression = compression
         self._set_period(period)
         if compression is not None:
             remedy = "Omit it to send 32 bits per weight."
@@ -589,7 +589,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         if scaled.failure:
             return scaled.failure, RAISE_IT
         if self.period is None:
-            return "the factor is measured at the end of a period", "Set a `period` to keep DDP's."
+            return "the factor is measured at the end of a period", "Set a `period` to turn it on."
         return "the checkpoint was trained without it", "Pass `lr_compensation=True` to turn it on."
 
     def _compensation_metrics(self) -> dict[str, float]:
@@ -634,52 +634,3 @@ def describe_warm_up(num_steps: int) -> str:
         ('exchanged as gradients for 5 steps, then averaged every step', '')
     """
     return f"exchanged as gradients for {num_steps} steps, then " if num_steps else ""
-
-
-@torch.no_grad()
-def average_inside(inside: ReplicaGroup, replica: OptimizerParameters) -> None:
-    """Average the gradients of a replica's ranks, as DDP does with ``find_unused_parameters``."""
-    params, step = replica.tensors, replica.num_steps
-    remedy = "Set sparse=False in the embedding, or ranks_per_replica=1."
-    dense = not any(p.grad is not None and p.grad.is_sparse for p in params)
-    expect(dense, "gradients", "dense inside a replica", Words("a sparse one"), remedy)
-    used = inside.any_of([param.grad is not None for param in params], step)
-    for param, is_used in zip(params, used, strict=True):
-        if is_used and param.grad is None:
-            param.grad = torch.zeros_like(param)
-    inside.mean_([p.grad for p in params if p.grad is not None], Purpose.GRADIENTS, step)
-
-
-@torch.no_grad()
-def average_gradients(exchange: Collectives, replica: OptimizerParameters, step: Step) -> None:
-    """Average the gradients of all replicas, as DDP does, during the warm-up.
-
-    A missing gradient counts as zero, unless it is missing on all ranks; then it stays missing.
-    """
-    params = replica.tensors
-    if not params:
-        return
-    remedy = "Set sparse=False in the embedding, or warmup_steps=0."
-    dense = not any(p.grad is not None and p.grad.is_sparse for p in params)
-    expect(dense, "gradients", "dense during the warm-up", Words("a sparse one"), remedy)
-    used = upload(torch.tensor([float(p.grad is not None) for p in params]), params[0].device)
-    gradients = [torch.zeros_like(p) if p.grad is None else p.grad for p in params]
-    flat = FlatBuffers([*gradients, used])
-    flat.pack()
-    try:
-        exchange.all_reduce_mean(flat, Purpose.GRADIENTS, replica.num_steps)
-    except NonFiniteError as error:  # a GradScaler or a hook may still discard these gradients
-        replica.flat.pack()
-
-        def undo_unless_finite(_: object, cause: Exception = error) -> bool:
-            kept = replica.flat
-            if count(kept.tensors, [torch.isfinite]) != count(kept.views, [torch.isfinite]):
-                kept.unpack()
-                raise cause
-            return True
-
-        step.join(Phase.AFTER_UPDATE, undo_unless_finite, replica)
-    flat.unpack()
-    if any(p.grad is None for p in params):
-        for param, gradient, share in zip(params, gradients, used.tolist(), strict=True):
-            param.grad = gradient if share else None

@@ -76,7 +76,7 @@ class RoundSettings:
     is_elastic: bool = False
     in_background: bool = False
     start_sums: StartSums | None = None
-    is_measured: Callable[[], bool] = bool
+    is_measured: Callable[[], bool] = bool  # which returns False
     module: nn.Module | None = None
 
     def make_meter(self) -> ShorteningMeter:

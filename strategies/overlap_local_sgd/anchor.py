@@ -150,7 +150,8 @@ class AnchorRound(Round):
 
     def _measure(self, motion: Motion, models: FlatBuffers, anchor: FlatBuffers) -> None:
         """Count the round whose mean has arrived, and sample the one that ends, before the pullback."""
-        last, motion.samples = motion.samples, Samples()
+        last = motion.samples
+        motion.samples = Samples()
         self.meter.update()
         if not self.meter.is_measuring:
             return
@@ -158,7 +159,8 @@ class AnchorRound(Round):
             # The pullback has left 1 − α of the mean displacement.
             self.meter.add(products(moved, (mean - resting) / (1 - self.pullback)))
         self.meter.start(self.replica.num_steps)
-        ends, targets = self._sample(models), self._sample(anchor)
+        ends = self._sample(models)
+        targets = self._sample(anchor)
         motion.samples = Samples(
             moved=[end - begin for end, begin in zip(ends, last.pulled, strict=False)],
             pulled=[x.lerp(z, self.pullback) for x, z in zip(ends, targets, strict=True)],

@@ -8,7 +8,7 @@ from threading import Thread
 
 import pytest
 import torch
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 from support.elastic import (
     MARKS,
@@ -386,10 +386,19 @@ def test_all_are_lost_and_resume_from_the_last_checkpoint_of_any(job):
     assert (job.folder / "saved/epoch=0-step=12-replica1.ckpt").exists()
 
 
-def test_a_replica_that_returns_has_the_factor_of_the_others(job):
+def test_a_replica_that_returns_has_the_choice_and_the_factor_of_the_others(job):
     job.settings |= {"compression": "int2"}
     fault = {"prepare": partial(before_call, Link, "vote", die, 4)}
-    results = with_restart(job, 0, 17, fault, model=AdamNet)
+    started = job.folder / "started"
+
+    def choose_otherwise(trainer, _):
+        """Let the restarted replica differ from its peers, as it would if only they had resumed from a checkpoint."""
+        if trainer.strategy.replica_id == 0:
+            trainer.strategy.lr_compensation = not started.exists()
+            started.touch()
+
+    callbacks = [LambdaCallback(on_train_start=choose_otherwise)]
+    results = with_restart(job, 0, 17, fault, model=AdamNet, callbacks=callbacks)
     assert_identical(*results)
     (factor,) = {each["metrics"]["comm/lr_factor"] for each in results}
     assert 1 < factor < 3**0.5
