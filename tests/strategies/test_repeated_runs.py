@@ -48,9 +48,11 @@ def test_new_strategies_add_no_threads_or_descriptors(tmp_path, num_ranks, runs)
     def sweep(rank):
         weights = [flat(fit(tmp_path, rank, num_ranks, *run).lightning_module) for run in runs]
         gc.collect()
-        return torch.cat(weights), [
-            len(list(Path("/proc/self", x).iterdir())) for x in ("task", "fd")
-        ]
+        # Rank 0 has a socket for each connection to its store, so no rank may open or close one meanwhile.
+        torch.distributed.barrier()
+        counts = [len(list(Path("/proc/self", x).iterdir())) for x in ("task", "fd")]
+        torch.distributed.barrier()
+        return torch.cat(weights), counts
 
     def work(rank):
         gc.freeze()  # or collecting would copy the pages of the parent
