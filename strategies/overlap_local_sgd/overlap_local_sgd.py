@@ -180,8 +180,9 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         optimizer_state: _StatePolicy = "auto",
     ) -> None:
         expect_one_of(optimizer_state, _StatePolicy, "optimizer_state", "The default is 'auto'.")
-        # The configs that 0.7.0 has saved give all three, and have no `optimizer_state`. They keep their meaning.
-        is_saved_config = None not in (pullback, anchor_momentum) and outer_optimizer != "auto"
+        # The configs that 0.7.0 has saved give all four, and have no `optimizer_state`. They keep their meaning.
+        given = (pullback, anchor_momentum, lr_compensation, outer_optimizer)
+        is_saved_config = None not in given and "auto" not in given
         if is_saved_config and optimizer_state == "auto":
             optimizer_state = "keep"
         super().__init__(

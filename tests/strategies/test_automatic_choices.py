@@ -113,6 +113,12 @@ def test_the_anchor_of_0_7_0_gets_no_measured_factor(released):
         assert (strategy._uses_measured_factor, strategy.state_policy) == (False, "keep")
 
 
+def test_the_anchor_with_all_of_the_papers_arguments_gets_the_defaults():
+    strategy = chosen(partial(OverlapLocalSGDStrategy, 2, 0.6, 0.7, outer_optimizer="average"))
+    assert strategy.compensates()
+    assert (strategy._uses_measured_factor, strategy.state_policy) == (True, "match")
+
+
 @pytest.mark.parametrize("other", [None, "byzantine", "gossip_pga"])
 def test_a_checkpoint_of_another_strategy_decides_nothing(other, released):
     checkpoint = {"state_dict": {}} if other is None else released(other)
