@@ -173,7 +173,8 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
             period = max(OUTER_PERIOD, fragments)  # until the number of replicas is known
         self._set_rounds(period, outer_optimizer, outer_lr, fragments, compression)
         self._expect_period()
-        self.outer_optimizer, self.average_of = outer_optimizer, average
+        self.outer_optimizer = outer_optimizer
+        self.average_of = average
         expect_whole(warmup_steps, 0, "warmup_steps", "The default is 0.")
         remedy = "Set period to null, or average to 'last'."
         expect(

@@ -71,8 +71,8 @@ def test_a_plugin_that_a_release_has_pickled_works(case, tmp_path, is_full_matri
     today = build(case)
     attributes = {"new": attributes_by_class(today)}
     settings = {k: x for k, x in vars(today).items() if type(x) in (bool, int, float, str)}
-    if "lr_compensation" in settings:  # releases without the argument did not compensate
-        settings["lr_compensation"] = False
+    # Releases without these attributes did not compensate.
+    settings |= {k: False for k in ("lr_compensation", "_measures_anchor") if k in settings}
     expected = {"new": outcome(case, today, tmp_path)}
     attributes["used"] = (
         attributes["new"] if case in ONLY_IN_MAIN_PROCESS else attributes_by_class(today)
@@ -123,6 +123,19 @@ def test_the_pickles_of_0_7_0_keep_what_their_runs_have_found():
     assert norms["histories"][0]["recent"]
     assert norms["zeros"][0]["since"] == 6
     assert not torch.allclose(samples.ranking_scores, samples.scores)
+
+
+@pytest.mark.parametrize(
+    ("case", "is_measured"),
+    [("OverlapLocalSGDStrategy", False), ("OverlapLocalSGDStrategy.delayed", True)],
+)
+def test_overlap_that_0_7_0_has_pickled_compensates_as_it_did(case, is_measured, monkeypatch):
+    with zipfile.ZipFile(Path(__file__).parent / "checkpoints/efd5bfb9/plugins.zip") as archive:
+        old = pickle.loads(archive.read(f"{case}/new"))
+    old.lr_compensation = True
+    monkeypatch.setattr(type(old), "num_replicas", 4)
+    old.choose(None)
+    assert old._uses_measured_factor == is_measured
 
 
 def test_a_monitor_that_0_7_0_has_migrated_and_pickled_again_works(tmp_path):

@@ -139,11 +139,11 @@ def _longest_period(old: Any) -> float:
     return longest_period(old.schedule, old.fragments)
 
 
-def _drop_outer_step(old: Any) -> bool:
-    """Remove the outer SGD that stood for the delayed average."""
+def _unmeasured_anchor(old: Any) -> bool:
+    """Keep the anchor's constant factor. The same releases had an outer SGD for the delayed average: remove it."""
     if old.outer_optimizer == "delayed_average":
         old.make_outer = None
-    return True
+    return False
 
 
 def _samplers(old: Any) -> list[Sampler]:
@@ -238,7 +238,7 @@ DEFAULTS: dict[type, dict[str, Default]] = {
     OverlapLocalSGDStrategy: {
         "schedule": lambda old: PeriodSchedule(old.period),
         "_longest_period": _longest_period,
-        "_measures_anchor": _drop_outer_step,
+        "_measures_anchor": _unmeasured_anchor,
     },
     ParameterAveragingStrategy: {
         "_automatic": lambda _: set(),

@@ -65,7 +65,8 @@ class ShorteningMeter:
 
     def reset(self, factor: float = 1.0, next_factor: float = 1.0) -> None:
         """Continue from the given factors, without measurements."""
-        self.factor, self.next_factor = factor, next_factor
+        self.factor = factor
+        self.next_factor = next_factor
         self._receive: Callable[[], tuple[list[float], int]] | None = None
         self.discard()
 

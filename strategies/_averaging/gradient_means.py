@@ -17,7 +17,8 @@ from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 @torch.no_grad()
 def average_inside(inside: ReplicaGroup, replica: OptimizerParameters) -> None:
     """Average the gradients of a replica's ranks, as DDP does with ``find_unused_parameters``."""
-    params, step = replica.tensors, replica.num_steps
+    params = replica.tensors
+    step = replica.num_steps
     remedy = "Set sparse=False in the embedding, or ranks_per_replica=1."
     dense = not any(p.grad is not None and p.grad.is_sparse for p in params)
     expect(dense, "gradients", "dense inside a replica", Words("a sparse one"), remedy)

@@ -107,7 +107,8 @@ class Round:
         self.origin: OuterOptimizer | None = None
         if self._uses_origin or settings.is_elastic:
             self.origin = OuterOptimizer(make, self.num_fragments)
-        self.tensors, self.meter = replica.tensors, settings.make_meter()
+        self.tensors = replica.tensors
+        self.meter = settings.make_meter()
         self._moved: dict[int, Tensor | None] = {}
         self._began_finite: bool | None = None
         self._check: FewBitsCheck | None = None
