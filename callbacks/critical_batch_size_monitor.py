@@ -13,7 +13,7 @@ from torch.optim import SGD, Adam, AdamW
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
-from lightning_sgd._run.finding import Finding, sentences, with_advice
+from lightning_sgd._run.finding import Finding, same_data, sentences, with_advice
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd.callbacks._monitoring.collected import Collected
 from lightning_sgd.callbacks._monitoring.extra_batches import can_draw
@@ -142,6 +142,9 @@ class CriticalBatchSizeMonitor(StepMonitor):
     _recorder: NoiseRecorder | Collected
     _rule: _Rule = None
     _has_gradient = False  # whether the last measurement was zero although `grad` was not
+    _same_data_at: int | None = (
+        None  # the step of the last measurement, if its ranks did not differ
+    )
 
     def __init__(
         self,
@@ -195,6 +198,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
         """Clear the results."""
         super().reset()
         self.batch_of_step: int | None = None
+        self._same_data_at = None
         self._trainable: list[str] = []
         self._looks: dict[str, list[GradientNoise]] = {}  # by parameter; "" for all of them
 
@@ -212,6 +216,9 @@ class CriticalBatchSizeMonitor(StepMonitor):
         if estimate is None:
             return {}
         step = estimate.step
+        self._same_data_at = step if estimate.has_same_data else None
+        if estimate.has_same_data:
+            return {}
         self.batch_of_step = estimate.batch_size
         self._advance_window(step, estimate.basis)
         values = self._record(step, estimate.noises)
@@ -230,6 +237,15 @@ class CriticalBatchSizeMonitor(StepMonitor):
     def _describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return how many gradients are collected."""
         return "noise scale from " + super()._describe_sample(trainer, pl_module)
+
+    def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+        return self._find_same_data() or super()._make_findings(trainer, pl_module)
+
+    def _interpret_so_far(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+        return self._find_same_data() or super()._interpret_so_far(trainer, pl_module)
+
+    def _find_same_data(self) -> list[Finding]:
+        return [] if self._same_data_at is None else [same_data(self._same_data_at)]
 
     def _interpret_history(self) -> list[Finding]:
         """Return the batch size that follows from the noise scale."""
@@ -287,6 +303,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
             "looks": looks,
             "trainable": list(self._trainable),
             "batch_of_step": self.batch_of_step,
+            "same_data_at": self._same_data_at,
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -297,6 +314,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
         self.history = TimeSeries.from_state(state_dict)
         self._trainable = list(state_dict.get("trainable", ()))
         self.batch_of_step = state_dict["batch_of_step"]
+        self._same_data_at = state_dict.get("same_data_at")
 
     def _zero_streak(self) -> ZeroStreak:
         streak = ZeroStreak()
@@ -310,7 +328,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
         is_zero = bool(self.times) and self.values["noise_trace"][-1] == 0
         if is_zero and (streak := self._zero_streak()).is_lasting(is_final=False):
             return [streak.finding()]
-        return super()._find_warnings(trainer, pl_module)
+        return self._find_same_data() or super()._find_warnings(trainer, pl_module)
 
     def _agreed_progress(self, trainer: Trainer) -> tuple[float, float]:
         """Add the training time that would pay for a few seconds, so that a fast model gets all its points."""
@@ -330,7 +348,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
         return obstacle is None and can_draw(trainer.train_dataloader)
 
     def _has_result(self) -> bool:
-        return self.noise_scale is not None
+        return self.noise_scale is not None or self._same_data_at is not None
 
     def _advance_window(self, step: int, trainable: list[str]) -> None:
         """Drop the estimates that should not be pooled with those of this step."""

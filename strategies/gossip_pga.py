@@ -114,7 +114,8 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
             file on rank 0. Requires a file system that all ranks share.
         drift_correction: For data that differs between ranks: add to each gradient the difference between the mean
             gradient of all ranks and of this rank in the last period (control variates, as in SCAFFOLD). It is
-            exchanged in int4, and takes 8 bytes of memory per parameter.
+            exchanged in int4, and takes 8 bytes of memory per parameter. ``auto`` turns it on once the gradients show
+            that the data differs.
         lr_compensation: Keep a learning rate that was tuned for DDP: lengthen the steps of an optimizer that normalizes
             them, such as Adam, by as much as averaging shortens them, at most √n times for n replicas. Schedulers,
             loggers and decoupled weight decay are not affected. ``auto`` turns it on if there is a period.
@@ -166,7 +167,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         start_method: StartMethod = "popen",
         ranks_per_replica: RanksPerReplica = 1,
         save_distributed_checkpoint: bool = False,
-        drift_correction: bool = False,
+        drift_correction: bool | Auto = "auto",
         *,
         lr_compensation: bool | Auto = "auto",
     ) -> None:
@@ -174,6 +175,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
             buffers=buffers,
             optimizer_state=optimizer_state,
             lr_compensation=lr_compensation,
+            drift_correction=drift_correction,
             initial_weights=initial_weights,
             sigterm_every_n_batches=sigterm_every_n_batches,
             process_group_backend=process_group_backend,
@@ -182,7 +184,6 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
             ranks_per_replica=ranks_per_replica,
         )
         self._set_checkpoint_format(save_distributed_checkpoint)
-        self._set_drift_correction(drift_correction)
         expect_one_of(order, MixingOrder, "order")
         expect_one_of(wire_dtype, WireType, "wire_dtype")
         known = isinstance(topology, Topology) or topology in NAMED
@@ -201,7 +202,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         expect(0 <= loss_smoothing < 1, "loss_smoothing", "in [0, 1)", loss_smoothing, remedy)
         self.period, self.adaptive, self.loss_smoothing = period, adaptive, loss_smoothing
         self._expect_period()
-        self._choose_for_adam({})
+        self._choose_for_rounds({})
         self._warned = False
         self.in_background = order == "overlap"
         self.wire_dtype = torch.bfloat16 if wire_dtype == "bfloat16" else None
@@ -218,8 +219,9 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         often = "at the end" if self.period is None else f"{start}every {self.period} steps"
         beta = f", β = {self.mixing.beta:.3g}" if self._peers is not None else ""
         when = " during the next step" if self.in_background else ""
-        drift = ", with drift correction" if self.drift_correction else ""
-        return f"averaged {often}, else mixed over {self.topology}{when}{beta}{drift}"
+        return (
+            f"averaged {often}, else mixed over {self.topology}{when}{beta}{self._describe_drift()}"
+        )
 
     def _warn_of_long_period(self) -> None:
         """Say nothing: the limit is that of replicas that do not mix between their averages."""
@@ -250,7 +252,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
 
     def uses_earlier_weights(self, replica: OptimizerParameters) -> bool:
         """Tell whether messages of the last step or drift corrections are pending."""
-        return bool(self._mixers) and (self.in_background or self.drift_correction)
+        return bool(self._mixers) and (self.in_background or self.has_gradient_state)
 
     def after_step(self, replica: OptimizerParameters) -> None:
         """Average over all ranks if a period has ended, else mix with the neighbours."""
@@ -283,6 +285,9 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         period = self._periods[replica.index].value if self.adaptive else self.period
         return period is not None and num_since >= period
 
+    def _has_local_steps(self, replica: OptimizerParameters) -> bool:
+        return not self._is_due(replica, 1)
+
     def _average(self, replica: OptimizerParameters) -> None:
         for tensor in replica.extra_tensors:
             # Without a finite loss, the mean is negative and so ignored; a NaN would stop the run.
@@ -296,7 +301,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         )
         self._moved[replica.index] = self.average(replica, measure=measure)
         self._rounds.match_moments(replica)
-        self._rounds.update_correction(replica)
+        self._end_period(replica)
         for tensor in replica.extra_tensors:
             self._adapt(replica, float(tensor))
 
@@ -314,6 +319,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         # A rank that ended earlier would close the connections of its neighbours.
         for mixer in self._mixers:
             mixer.receive()
+        super().prepare_train_end()
 
     def own_metrics(self) -> dict[str, float]:
         """Return the distance from the mean at the last global average, the adaptive period, and the factor."""
@@ -324,11 +330,11 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
 
     def shared_state(self) -> dict[str, Any]:
         """Return the choices, and the factors on the learning rates."""
-        return self._rounds.shared_state(None) | {"choices": self._choices()}
+        return self._shared_state(None)
 
     def load_shared_state(self, state: dict[str, Any]) -> None:
         """Restore the factors on the learning rates."""
-        self._rounds.load_shared_state(state, None)
+        self._load_shared_state(state, None)
 
     def own_state(self) -> dict[str, Any]:
         """Return rounds with received messages, adaptive periods, losses, control variates and measurements."""
@@ -339,12 +345,12 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
             "mixers": [mixer.state_dict() for mixer in self._mixers],
             "periods": [period.state_dict() for period in self._periods],
             "losses": [loss.value for loss in self._losses],
-            **self._rounds.own_state(),
+            **self._own_state(),
         }
 
     def load_own_state(self, state: dict[str, Any]) -> None:
         """Restore :meth:`own_state`."""
-        self._rounds.load_own_state(state)
+        self._load_own_state(state)
         for mixer, saved in zip(self._mixers, state["mixers"], strict=True):
             mixer.load_state_dict(saved)
         for period, saved in zip(self._periods, state["periods"], strict=True):

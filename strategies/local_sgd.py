@@ -102,7 +102,8 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
             file on rank 0. Requires a file system that all ranks share.
         drift_correction: For data that differs between ranks: add to each gradient the difference between the mean
             gradient of all ranks and of this rank in the last round (control variates, as in SCAFFOLD). It is
-            exchanged in int4, and takes 8 bytes of memory per parameter.
+            exchanged in int4, and takes 8 bytes of memory per parameter. ``auto`` turns it on once the gradients show
+            that the data differs.
         lr_compensation: Keep a learning rate that was tuned for DDP: lengthen the steps of an optimizer that normalizes
             them, such as Adam, by as much as averaging shortens them, at most √n times for n replicas. Schedulers,
             loggers and decoupled weight decay are not affected. ``auto`` turns it on if there is a period and no outer
@@ -150,7 +151,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         ranks_per_replica: RanksPerReplica = 1,
         compression: Compression | None = None,
         save_distributed_checkpoint: bool = False,
-        drift_correction: bool = False,
+        drift_correction: bool | Auto = "auto",
         *,
         lr_compensation: bool | Auto = "auto",
     ) -> None:
@@ -158,6 +159,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
             buffers=buffers,
             optimizer_state=optimizer_state,
             lr_compensation=lr_compensation,
+            drift_correction=drift_correction,
             initial_weights=initial_weights,
             sigterm_every_n_batches=sigterm_every_n_batches,
             process_group_backend=process_group_backend,
@@ -166,7 +168,6 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
             ranks_per_replica=ranks_per_replica,
         )
         self._set_checkpoint_format(save_distributed_checkpoint)
-        self._set_drift_correction(drift_correction)
         expect_one_of(average, WhatToAverage, "average", "The default is 'last'.")
         if period == "auto":
             self._automatic.add("period")
@@ -214,8 +215,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
                 else f"tails from step {self._first_step_of_tail}"
             )
             return f"{begin}averaged once, as {what}, at the end"
-        drift = ", with drift correction" if self.drift_correction and self._peers else ""
-        return f"{begin}{self._describe_rounds()}{drift}"
+        return f"{begin}{self._describe_rounds()}{self._describe_drift()}"
 
     def describe_alone(self) -> str:
         """Describe what also applies on a single rank: the outer optimizer or the tail average."""
@@ -296,7 +296,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
                 self.common_model.average_rest(replica, compression, num_rounds)
         self._rounds.match_moments(replica)
         if is_last:
-            self._rounds.update_correction(replica)
+            self._end_period(replica)
 
     def model_to_average(self, replica: OptimizerParameters) -> list[Tensor] | None:
         """Return the mean of this rank's models since the tail began."""
@@ -310,21 +310,20 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
 
     def shared_state(self) -> dict[str, Any]:
         """Return the choices, and the states of the outer optimizers."""
-        state = self._rounds.shared_state("outer" if self._rounds.has_origin else None)
-        return state | {"choices": self._choices()}
+        return self._shared_state("outer" if self._rounds.has_origin else None)
 
     def load_shared_state(self, state: dict[str, Any]) -> None:
         """Restore the states of the outer optimizers."""
-        self._rounds.load_shared_state(state, "outer")
+        self._load_shared_state(state, "outer")
 
     def own_state(self) -> dict[str, Any]:
         """Return the tails, the error feedback and the control variates."""
         tails = [tail.state_dict() for tail in self._tails]
-        return {"tails": tails, **self._rounds.own_state()}
+        return {"tails": tails, **self._own_state()}
 
     def load_own_state(self, state: dict[str, Any]) -> None:
         """Restore :meth:`own_state`."""
-        self._rounds.load_own_state(state)
+        self._load_own_state(state)
         self._tails = []
         for replica, saved in zip(self.replicas, state["tails"], strict=False):
             self._tail(replica).load_state_dict(saved)

@@ -21,6 +21,7 @@ from lightning_sgd.callbacks._monitoring.recorders.recorder import (
     Recorder,
 )
 from lightning_sgd.data.effective_batch import samples_per_step
+from lightning_sgd.functional.distributed.skew import num_copies
 from lightning_sgd.functional.noise.gradient_sample import GradientSample
 from lightning_sgd.functional.noise.noise_scale import gradient_noise
 from lightning_sgd.sampling.priority_loader import PriorityDataLoader
@@ -105,7 +106,14 @@ class Collected(Recorder):
             for name, part in parts.items()
         }
         batch_size = self._batch_of_step(trainer, sample.batch_size)
-        return NoiseEstimate(sample.step, noises, batch_size, list(sample.layers))
+        is_same = self._has_same_data(trainer, sample.rows)
+        return NoiseEstimate(sample.step, noises, batch_size, list(sample.layers), is_same)
+
+    def _has_same_data(self, trainer: Trainer, rows: Tensor) -> bool:
+        """Return whether every rank has given the first gradient, from a batch of training."""
+        num_ranks = samples_per_step(trainer, 1) // trainer.accumulate_grad_batches
+        is_drawn = self.takes_passes and not self.keeps_batches(trainer)
+        return num_ranks > 1 and not is_drawn and num_copies(rows[0], rows) >= num_ranks
 
     def state_dict(self) -> dict[str, Any]:
         return {"rejection": self.reason} if self.reason else {}

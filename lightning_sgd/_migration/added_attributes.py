@@ -262,7 +262,6 @@ DEFAULTS: dict[type, dict[str, Default]] = {
     Round: {"_check": None},
     Rounds: {
         "has_origin": lambda old: any(each.origin is not None for each in old),
-        "has_state": lambda old: old.has_origin or bool(old.corrections),
         "matchings": lambda _: [],
         "_bare_meters": lambda _: [],
     },

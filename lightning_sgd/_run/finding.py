@@ -83,6 +83,19 @@ def diverged(
     )
 
 
+def same_data(step: int) -> Finding:
+    """Return the warning that all ranks have computed the same gradients."""
+    return Finding(
+        severity="warning",
+        code="same_data",
+        summary=f"all ranks had the same gradients at step {step}, so they read the same data, and all devices but "
+        "one are wasted.",
+        action="Give each rank its own part of the data. Lightning does not split an IterableDataset, nor any data "
+        "with `use_distributed_sampler=False`.",
+        values={"step": step},
+    )
+
+
 def with_caveat(finding: Finding, text: str) -> Finding:
     """Append sentences to the summary, so that the terminal shows them."""
     return replace(finding, summary=sentences(finding.summary, text))

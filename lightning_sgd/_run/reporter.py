@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, ClassVar, cast
 
 from lightning.pytorch import Trainer
+from lightning.pytorch.utilities import rank_zero_info
 
 from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd._lightning.run_end import watch_end
@@ -125,6 +126,14 @@ class Reporter:
         if trainer.is_global_zero and not self._has_warned_of(finding.code):
             self._store_warnings(trainer, [*self._early_warnings, finding])
             warn_at_user_line(f"{self._class_name} found that {full_text([finding])}")
+
+    def _report_now(self, trainer: Trainer, finding: Finding) -> None:
+        """Store a finding of any severity, and show it on rank 0."""
+        if finding.severity == "warning":
+            self._warn_now(trainer, finding)
+        elif trainer.is_global_zero:
+            self._store_warnings(trainer, [*self._early_warnings, finding])
+            rank_zero_info(f"{self._class_name}: {finding.summary}")
 
     def _has_warned_of(self, code: str) -> bool:
         return any(each.code == code for each in self._early_warnings)

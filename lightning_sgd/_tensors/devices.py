@@ -9,6 +9,8 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
+from lightning_sgd._system.memory import available_bytes
+
 CHUNK = 2**24
 """Elements at a time on an accelerator: little of its memory, and enough to hide the launch of a kernel."""
 
@@ -59,6 +61,41 @@ def upload(tensor: Tensor, device: torch.device) -> Tensor:
     CUDA stages unpinned memory before the call returns. MPS may read it after it was freed (pytorch#189690).
     """
     return tensor.to(device, non_blocking=device.type == "cuda" and tensor.is_cpu)
+
+
+class Download:
+    """A copy of a tensor to the CPU. On CUDA, the host continues until it needs the result."""
+
+    def __init__(self, tensor: Tensor) -> None:
+        is_queued = tensor.device.type == "cuda"
+        self._copy = tensor.to("cpu", non_blocking=is_queued)
+        self._event = None
+        if is_queued:
+            self._event = torch.get_device_module(tensor.device).Event()
+            self._event.record()
+
+    def wait(self) -> Tensor:
+        """Return the copy; at once if the host has waited for the device since."""
+        if self._event is not None and not self._event.query():
+            self._event.synchronize()
+        return self._copy
+
+
+def free_bytes(device: torch.device) -> int | None:
+    """Return the memory that this process can still take on a device; ``None`` where that is not known."""
+    if device.type == "cuda":
+        # What the allocator of torch holds unused is free, too.
+        unused = torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
+        return torch.cuda.mem_get_info(device)[0] + unused
+    return available_bytes() if device.type == "cpu" else None
+
+
+def spare_bytes(device: torch.device) -> int | None:
+    """Return :func:`free_bytes`, on CUDA as of the peak so far: the next step needs its activations again."""
+    free = free_bytes(device)
+    if free is None or device.type != "cuda":
+        return free
+    return free - (torch.cuda.max_memory_allocated(device) - torch.cuda.memory_allocated(device))
 
 
 def to_host(tensors: Sequence[Tensor]) -> list[Tensor]:

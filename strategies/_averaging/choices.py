@@ -29,6 +29,7 @@ class SavedRun(NamedTuple):
             "lr_compensation": "lr_factors" in self.shared,
             "optimizer_state": "keep",
             "period": 8,
+            "drift_correction": "drift_correction" in self.own,
             "measures_anchor": False,
         }
         choices: Mapping[str, Any] = self.shared.get("choices", earlier)

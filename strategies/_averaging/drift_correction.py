@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Set
 from functools import partial
-from typing import Any
+from itertools import compress
+from typing import Any, NamedTuple
 
 import torch
 from lightning.pytorch import Trainer
@@ -12,7 +13,12 @@ from lightning.pytorch.utilities import GradClipAlgorithmType
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import Words, expect, warn_at_user_line
-from lightning_sgd.functional.distributed.drift_correction import correct_, new_correction
+from lightning_sgd.functional.distributed.drift_correction import (
+    correct_,
+    mean_of_parts,
+    new_correction,
+    pack_gradient,
+)
 from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers
 from lightning_sgd.optimizers._versions import Version
 from lightning_sgd.strategies._comm.collectives import Purpose
@@ -26,11 +32,36 @@ from lightning_sgd.strategies._weights.parameters import (
 )
 
 
-class DriftCorrection:
-    """The corrections of one optimizer's gradients. They are zero in the first round."""
+class _Exchanged(NamedTuple):
+    """For each buffer this rank's packed gradient and the mean, and for each parameter whether any rank has used it."""
 
-    def __init__(self, peers: Counterparts, replica: OptimizerParameters) -> None:
-        self.peers, self.replica = peers, replica
+    own: list[Tensor]
+    means: list[Tensor]
+    used: list[int]
+
+
+class DriftCorrection:
+    """The corrections of one optimizer's gradients. They are zero until the first exchange has arrived.
+
+    Args:
+        is_delayed: Whether an exchange travels during the next round.
+        is_forced: Whether the user has asked for it. A sparse gradient is then an error, and otherwise left as it is.
+    """
+
+    def __init__(
+        self,
+        peers: Counterparts,
+        replica: OptimizerParameters,
+        *,
+        is_delayed: bool,
+        is_forced: bool,
+    ) -> None:
+        self.peers = peers
+        self.replica = replica
+        self._is_delayed = is_delayed
+        self._is_forced = is_forced
+        self._receive: Callable[[], _Exchanged] | None = None
+        self._arrived: _Exchanged | None = None
         self._reset()
 
     def _reset(self) -> None:
@@ -42,11 +73,13 @@ class DriftCorrection:
     def _follow(self) -> None:
         """Allocate for the trainable parameters; those that were just unfrozen start from zero."""
         if not self._totals.holds(tensors := self.replica.tensors):
+            self._take_arrived()  # which has the layout of the earlier parameters
             self._corrections = _carried_over(self._corrections, tensors)
             self._totals = _carried_over(self._totals, tensors)
 
     def restart(self, reloaded: Set[Tensor]) -> None:
         """Let some parameters start from zero."""
+        self._take_arrived()  # which may have gradients at the earlier weights
         if reloaded >= set(self.replica.tensors):
             self._reset()
         for flat in self._corrections, self._totals:
@@ -57,7 +90,12 @@ class DriftCorrection:
         """Correct a step's gradients before they are unscaled, and clipped by the Trainer or as ``clipping`` says."""
         self._follow()
         params = self.replica.tensors
-        used = [param for param in params if param.grad is not None]
+        sparse = {x for x in params if x.grad is not None and x.grad.layout != torch.strided}
+        is_accepted = not (sparse and self._is_forced)
+        remedy = "Set sparse=False in the embedding, or omit `drift_correction`."
+        got = Words("a sparse one")
+        expect(is_accepted, "gradients", "dense with drift correction", got, remedy)
+        used = [param for param in params if param.grad is not None and param not in sparse]
         if not used:  # a skipped batch
             return
         self._used.update(used)
@@ -65,12 +103,9 @@ class DriftCorrection:
         for index, param in enumerate(params):
             if param.grad is None and param in self._active:
                 param.grad = torch.zeros_like(param)  # or the corrections would not sum to zero
-            if param.grad is not None:
+            if param.grad is not None and param not in sparse:
                 gradients.append(param.grad)
                 indices.append(index)
-        dense = not any(gradient.is_sparse for gradient in gradients)
-        remedy = "Set sparse=False in the embedding, or drift_correction=False."
-        expect(dense, "gradients", "dense with drift correction", Words("a sparse one"), remedy)
         scale = torch.ones((), device=gradients[0].device)
         if (scaler := getattr(trainer.precision_plugin, "scaler", None)) is not None:
             scale = scaler.scale(scale)  # `get_scale` would wait for the device
@@ -89,24 +124,68 @@ class DriftCorrection:
 
     def update(self) -> None:
         """End a round: exchange the mean gradients, and derive new corrections. All ranks call this together."""
-        peers, params, step = self.peers, self.replica.tensors, self.replica.num_steps
-        if not params:
+        if not self.replica.tensors:
             return
+        self._follow()
+        # Before the corrections change, since the totals include them.
+        gradients = self._take_mean_gradients()
+        self._commit()
+        self._start(gradients)
+        if not self._is_delayed:
+            self._commit()
 
-        def all_reduce(packed: Tensor, combine: Callable[[Tensor], Tensor]) -> Tensor:
-            return peers.wait_packed(peers.start_packed(packed, combine, Purpose.GRADIENTS, step))
-
+    def _take_mean_gradients(self) -> list[Tensor]:
+        """Pack this rank's slice of each buffer, and begin new totals."""
+        packed = []
         for total, correction in zip(self._totals.buffers, self._corrections.buffers, strict=True):
             count = self._num_summed.to(total.device)
             total.addcmul_(correction, count, value=-1).div_(count.clamp(min=1))
-            mine = peers.slices.wire(total)[HEADER:]
-            new = new_correction(mine, peers.num_ranks, all_reduce)
-            peers.slices.put(new[: len(mine)], correction, Purpose.GRADIENTS, step)
+            mine = self.peers.slices.wire(total)[HEADER:]
+            packed.append(pack_gradient(mine, self.peers.num_ranks))
             total.zero_()
-        flags = peers.anywhere([param in self._used for param in params], step)
-        self._active = {param for param, flag in zip(params, flags, strict=True) if flag}
-        self._used, self._num_summed = set(), torch.zeros(())
-        for correction, is_active in zip(self._corrections.views, flags, strict=True):
+        self._num_summed = torch.zeros(())
+        return packed
+
+    def _start(self, gradients: list[Tensor]) -> None:
+        peers = self.peers
+        step = self.replica.num_steps
+        pending = []
+        for packed, total in zip(gradients, self._totals.buffers, strict=True):
+            combine = partial(mean_of_parts, dtype=total.dtype)
+            pending.append(peers.start_packed(packed.clone(), combine, Purpose.GRADIENTS, step))
+        used = [param in self._used for param in self.replica.tensors]
+        receive_used = peers.start_numbers(torch.tensor(used, dtype=torch.uint8), step)
+        self._used = set()
+
+        def receive() -> _Exchanged:
+            means = [peers.wait_packed(each) for each in pending]
+            return _Exchanged(gradients, means, receive_used())
+
+        self._receive = receive
+
+    def wait(self) -> None:
+        """Wait for the exchange in the background; the corrections stay as they are until the next boundary."""
+        if (receive := self._receive) is not None:
+            self._receive = None  # also if it fails
+            self._arrived = receive()
+
+    def _take_arrived(self) -> _Exchanged | None:
+        self.wait()
+        arrived = self._arrived
+        self._arrived = None
+        return arrived
+
+    def _commit(self) -> None:
+        """Replace the corrections by those of the last exchange, if there is one."""
+        if (arrived := self._take_arrived()) is None:
+            return
+        slices = self.peers.slices
+        buffers = self._corrections.buffers
+        for own, mean, correction in zip(arrived.own, arrived.means, buffers, strict=True):
+            new = new_correction(own, mean, correction)[: slices.length(correction)]
+            slices.put(new, correction, Purpose.GRADIENTS, self.replica.num_steps)
+        self._active = set(compress(self.replica.tensors, arrived.used))
+        for correction, is_active in zip(self._corrections.views, arrived.used, strict=True):
             if not is_active:
                 correction.zero_()
 
@@ -118,6 +197,7 @@ class DriftCorrection:
             "num_summed": self._num_summed,
             "used": positions(list(self._used), params),
             "active": positions(list(self._active), params),
+            "arrived": None if self._arrived is None else self._arrived._asdict(),
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -133,6 +213,8 @@ class DriftCorrection:
         self._used, self._active = (
             {self.replica.tensors[index] for index in state[key]} for key in ("used", "active")
         )
+        if self._is_delayed and (arrived := state.get("arrived")) is not None:
+            self._arrived = _Exchanged(**arrived)
 
 
 def _carried_over(old: FlatBuffers, tensors: list[Tensor]) -> FlatBuffers:
@@ -148,15 +230,17 @@ class UserClipping:
 
     Attributes:
         limit: The threshold and algorithm that this step applies after the correction, if any.
+        replicas: Those whose gradients are corrected.
     """
 
     limit: tuple[float, GradClipAlgorithmType] | None = None
 
     def __init__(self, step: Step, trainer: Trainer, warmup_steps: int) -> None:
+        self.replicas: list[OptimizerParameters] = []
         hooks = user_hooks(trainer, ["on_after_backward", "optimizer_step"])
         if trainer.lightning_module.automatic_optimization and not hooks:
             return  # no user code runs between the backward pass and the step
-        self._replicas, self._warmup_steps = step.method.replicas, warmup_steps
+        self._warmup_steps = warmup_steps
         self._plugin, self._warns = trainer.precision_plugin, trainer.is_global_zero
         # By replica, from a backward pass to the step.
         self._versions: dict[OptimizerParameters, dict[Tensor, Version]] = {}
@@ -192,7 +276,7 @@ class UserClipping:
         return original(*args)
 
     def _after_backward(self, original: Callable[..., Any], *args: Any) -> Any:
-        for replica in self._replicas:
+        for replica in self.replicas:
             if replica.num_steps >= self._warmup_steps:
                 self._versions[replica] = {
                     x: Version(x.grad) for x in replica.tensors if x.grad is not None

@@ -6,7 +6,8 @@ import math
 import sys
 from abc import ABC
 from collections.abc import Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast
 
 from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
 from torch import Tensor
@@ -15,7 +16,6 @@ from lightning_sgd._inputs.validation import (
     Words,
     expect,
     expect_one_of,
-    expect_switch,
     expect_whole,
     warn_no_effect,
 )
@@ -35,7 +35,7 @@ from lightning_sgd.functional.distributed.quantization import Compression
 from lightning_sgd.functional.distributed.traffic import PeakBytes
 from lightning_sgd.strategies._averaging.choices import Auto, SavedRun, saved_run
 from lightning_sgd.strategies._averaging.compensation import RAISE_IT, ScaledStep
-from lightning_sgd.strategies._averaging.drift_correction import UserClipping
+from lightning_sgd.strategies._averaging.drift_control import DriftControl
 from lightning_sgd.strategies._averaging.gradient_means import average_gradients, average_inside
 from lightning_sgd.strategies._averaging.mean_model import (
     BufferPolicy,
@@ -74,20 +74,22 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         buffers: What happens to buffers when models are averaged.
         optimizer_state: What happens to each rank's optimizer state in a round.
         lr_compensation: Whether to lengthen normalized steps by as much as averaging shortens them.
+        drift_correction: Whether to correct each gradient by its replica's deviation from the mean.
         **settings: Those of the base class.
 
     Attributes:
         state_policy: The ``optimizer_state`` of this run; :meth:`choose` decides it if the argument is ``auto``.
         lr_compensation: Likewise.
+        drift_correction: Likewise; it stays ``auto`` in a run that decides by measurement.
     """
 
     common_model: MeanModel | None
     compression: Compression | None = None
     make_outer: MakeOptimizer | None = None
-    drift_correction = False
+    drift_correction: bool | Auto = False
     period: int | dict[int, int] | None = None
     _has_changed = False  # whether this step has frozen or unfrozen a layer
-    _clipping: UserClipping | None = None
+    _drift: DriftControl | None = None
     warmup_steps = 0
     fragments = 1
     _takes_shards = True
@@ -100,22 +102,26 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         buffers: BufferPolicy,
         optimizer_state: OptimizerStatePolicy | Auto,
         lr_compensation: bool | Auto = False,
+        drift_correction: bool | Auto = False,
         **settings: Any,
     ) -> None:
         super().__init__(**settings)
         expect_one_of(buffers, BufferPolicy, "buffers", "The default is 'average'.")
         remedy = "The default is 'auto'."
         expect_one_of(optimizer_state, OptimizerStatePolicy | Auto, "optimizer_state", remedy)
-        is_valid = isinstance(lr_compensation, bool) or lr_compensation == "auto"
+        switches = {"lr_compensation": lr_compensation, "drift_correction": drift_correction}
         remedy = "Write True and False without quotes."
-        expect(is_valid, "lr_compensation", "True, False or 'auto'", lr_compensation, remedy)
-        given = {"optimizer_state": optimizer_state, "lr_compensation": lr_compensation}
+        for name, value in switches.items():
+            is_valid = isinstance(value, bool) or value == "auto"
+            expect(is_valid, name, "True, False or 'auto'", value, remedy)
+        given = {"optimizer_state": optimizer_state, **switches}
         self._automatic = {name for name, value in given.items() if value == "auto"}
         self.buffer_policy = buffers
         self.state_policy: OptimizerStatePolicy = (
             "keep" if optimizer_state == "auto" else optimizer_state
         )
         self.lr_compensation = lr_compensation is True
+        self.drift_correction = drift_correction is True
         self._rounds, self._peak_bytes = Rounds([], RoundSettings()), PeakBytes()
         self._scaled_steps: dict[OptimizerParameters, ScaledStep] = {}
 
@@ -152,7 +158,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         remedy = "Raise the period, or lower the number of fragments."
         fits = fragments == 1 or (isinstance(period, int) and fragments <= period)
         expect(fits, "fragments", "1, or at most `period` if that is constant", fragments, remedy)
-        self._choose_for_adam({})
+        self._choose_for_rounds({})
 
     def _set_period(self, period: int | dict[int, int] | None) -> None:
         self.period = period
@@ -176,10 +182,6 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         every = ", ".join(f"{h} steps from step {k}" for k, h in table) if later else every
         outer = "" if self.make_outer is None else f", then {describe_outer_step(self.make_outer)}"
         return f"averaged every {every}{self._describe_exchange()}{outer}"
-
-    def _set_drift_correction(self, is_on: bool) -> None:
-        expect_switch(is_on, "drift_correction")
-        self.drift_correction = is_on
 
     def _expect_period(self) -> None:
         """Reject what acts at the end of a period, if there is none."""
@@ -207,20 +209,26 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         return saved.own.keys() >= set(self.own_keys)
 
     def _choose(self, saved: SavedRun | None) -> None:
-        self._choose_for_adam({} if saved is None else saved.choices)
+        self._choose_for_rounds({} if saved is None else saved.choices)
 
-    def _choose_for_adam(self, choices: Mapping[str, Any]) -> None:
-        """Turn on what optimizers such as Adam need, where that is possible and no earlier choice stands."""
+    def _choose_for_rounds(self, choices: Mapping[str, Any]) -> None:
+        """Turn on what acts at the end of a period, where that is possible and no earlier choice stands."""
         has_rounds = self.period is not None
         if "optimizer_state" in self._automatic:
             self.state_policy = choices.get("optimizer_state", "match" if has_rounds else "keep")
         if "lr_compensation" in self._automatic:
             is_possible = has_rounds and self.make_outer is None
             self.lr_compensation = is_possible and choices.get("lr_compensation", True)
+        if "drift_correction" in self._automatic:
+            self.drift_correction = has_rounds and choices.get("drift_correction", "auto")
 
     def _choices(self) -> dict[str, Any]:
         """Return what :meth:`choose` reads from a checkpoint."""
-        return {"lr_compensation": self.lr_compensation, "optimizer_state": self.state_policy}
+        return {
+            "lr_compensation": self.lr_compensation,
+            "optimizer_state": self.state_policy,
+            "drift_correction": self.drift_correction,
+        }
 
     def model_to_average(self, replica: OptimizerParameters) -> Sequence[Tensor] | None:
         """Return this rank's model as it enters the common model; ``None`` for the parameters themselves."""
@@ -254,7 +262,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
 
     @property
     def _needs_peers(self) -> bool:
-        return super()._needs_peers or self.compression is not None or self.drift_correction
+        return super()._needs_peers or self.compression is not None
 
     def _make_peers(self, group: ProcessGroup, inside: ReplicaGroup | None) -> Counterparts:
         return FiniteCounterparts(
@@ -278,7 +286,6 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             make_outer=self.make_outer,
             num_fragments=self.fragments,
             compression=self.compression,
-            drift_correction=self.drift_correction,
             in_background=self.in_background,
             start_sums=self.exchange.start_sums if self.exchange and self._peers else None,
             is_measured=self._is_measured,
@@ -286,7 +293,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         )
 
     def _make_rounds(self) -> Rounds:
-        """Create the rounds of this rank; by default only their drift corrections."""
+        """Create the rounds of this rank; by default only their measurements."""
         return Rounds(self.replicas, self._round_settings(), None)
 
     def _distance_metric(self, key: str, parts: Collection[Tensor | None]) -> dict[str, float]:
@@ -307,7 +314,8 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
 
     @property
     def needs_gradients(self) -> bool:
-        return self.replaces_all_reduce or self.has_gradient_state
+        is_forced = self.drift_correction is True and self._drift is not None
+        return self.replaces_all_reduce or is_forced
 
     def _defer_joint_round(self) -> None:
         self._rounds.is_in_batch = True
@@ -322,15 +330,15 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     def before_step(self, replica: OptimizerParameters) -> None:
         """Average the gradients inside the replica, unless FSDP2 has; during the warm-up, also between replicas.
 
-        After the warm-up, correct them for drift.
+        After the warm-up, measure their skew, or correct them for it.
         """
         self._peak_bytes.begin_step(self.traffic)
         if self._layout.inside is not None and not self._layout.is_sharded:
             average_inside(self._layout.inside, replica)
         if replica.num_steps < self.warmup_steps and self._peers is not None:
             average_gradients(self._peers, replica, self._phases)
-        elif self._clipping is not None:
-            self._rounds.corrections[replica.index].apply(self._trainer, self._clipping.limit)
+        elif self._drift is not None:
+            self._drift.before_step(replica)
 
     @property
     def _needs_equal_start(self) -> bool:
@@ -400,9 +408,8 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         if self.state_policy == "match" and self._peers is not None:
             self._rounds.matchings = [self._make_matching(x, self._peers) for x in self.replicas]
         self._scaled_steps = {}
-        step, self._clipping = self._phases, None
-        if self._rounds.corrections:
-            self._clipping = UserClipping(step, self._trainer, self.warmup_steps)
+        self._drift = self._make_drift_control()
+        step = self._phases
         step.join(Phase.BEFORE_UPDATE, self._follow_origins)
         if self.num_replicas > 1:
             # A checkpoint may be of more replicas.
@@ -419,7 +426,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             self._layout.inside,
             is_sharded=self._layout.is_sharded,
             is_compressed=self.compression is not None,
-            is_delayed=any(each.is_delayed for each in self._rounds),
+            is_delayed=self._rounds.are_delayed,
         )
 
     def take_over(self, replica: OptimizerParameters) -> None:
@@ -427,7 +434,8 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         name, step = type(self).__name__, self._phases
         # The start message says why the automatic setting leaves out one of the first optimizers.
         is_announced = "lr_compensation" in self._automatic and not self._is_running
-        self._scaled_steps[replica] = ScaledStep(replica.optimizer, warns=not is_announced)
+        warns = self.lr_compensation and not is_announced
+        self._scaled_steps[replica] = ScaledStep(replica.optimizer, warns=warns)
         if self._overwrites_weights and self.is_global_zero:
             copies = MasterWeightCheck(name, combines_state=self._combines_state)
             step.join(Phase.AFTER_UPDATE, copies.compare, replica)
@@ -439,7 +447,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     @property
     def _has_state(self) -> bool:
         """Whether a single replica keeps something that belongs to its earlier weights."""
-        return self._rounds.has_state
+        return self._rounds.has_origin
 
     def make_reload_watch(self) -> ReloadWatch | None:
         """Watch the weights, unless a single replica trains as it would without this strategy."""
@@ -453,27 +461,29 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     @property
     def _distorts_edits(self) -> bool:
         """Whether an edit of all replicas leads to other weights than it has written."""
-        return self.make_outer is not None or any(each.is_delayed for each in self._rounds)
+        return self.make_outer is not None or self._rounds.are_delayed
 
     @property
     def has_gradient_state(self) -> bool:
-        return bool(self._rounds.corrections)
+        return self._drift is not None and bool(self._drift.corrections)
 
     def uses_earlier_weights(self, replica: OptimizerParameters) -> bool:
         """Tell whether this step ends a round that has an origin or a drift correction."""
-        return self._rounds.has_state and self._due_fragment(replica) is not None
+        has_state = self._rounds.has_origin or self.has_gradient_state
+        return has_state and self._due_fragment(replica) is not None
 
     def restart(self, reloaded: list[Tensor]) -> None:
         """Start the rounds anew from the reloaded weights, or from their mean if the ranks have loaded their own."""
         exchange = self.exchange
         differ = exchange is not None and bool(exchange.differing(reloaded, self.num_replica_steps))
         self._rounds.restart(set(reloaded), differ and not self._rounds.settings.is_elastic)
+        if self._drift is not None:
+            self._drift.restart(set(reloaded))
         for replica in self.replicas:
             replica.is_shared &= not differ
 
     def teardown(self) -> None:
         """Free the buffers."""
-        self._clipping = None
         for meter in self._rounds.meters:
             for displacement in meter.displacements.values():
                 displacement.release()
@@ -598,11 +608,94 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         factors = [self._lr_factor(x) for x in self.replicas if self._scaled_steps[x].normalizes()]
         return {"comm/lr_factor": max(factors, default=1.0)}
 
+    # Correction of the drift.
+
+    def _make_drift_control(self) -> DriftControl | None:
+        if not self.drift_correction or self._peers is None:
+            return None
+        return DriftControl(
+            self._phases,
+            self._trainer,
+            warmup_steps=self.warmup_steps,
+            is_forced=self.drift_correction is True,
+            is_delayed=self._rounds.are_delayed,
+            make_peers=self._connect_corrections,
+            can_drift=self._can_drift,
+            announce=partial(self._report_now, self._trainer),
+        )
+
+    def _connect_corrections(self) -> Counterparts:
+        """Give the corrections groups of their own, so that a run without them exchanges its weights as it would."""
+        exchange = self.exchange
+        assert exchange is not None
+        if exchange.side is None:
+            side = Counterparts(
+                self._timeout,
+                group=exchange.peers.world,
+                inside=self._layout.inside,
+                is_sharded=self._layout.is_sharded,
+                in_background=self.in_background and self._rounds.are_delayed,
+                device=self.root_device,
+            )
+            exchange.add_side(side)
+        return cast("Counterparts", exchange.side)
+
+    def _can_drift(self, replica: OptimizerParameters) -> bool:
+        """Tell whether skew matters: the mean of single steps that are linear in the gradient is DDP's step."""
+        return self._has_local_steps(replica) or self._scaled_steps[replica].normalizes()
+
+    def _has_local_steps(self, replica: OptimizerParameters) -> bool:
+        """Tell whether gradients are taken at weights that differ between the replicas."""
+        return self._rounds.are_delayed or self.schedule.period(replica.num_steps) != 1
+
+    def _end_period(self, replica: OptimizerParameters) -> None:
+        if self._drift is not None:
+            self._drift.at_boundary(replica)
+
+    def _describe_drift(self) -> str:
+        return ", with drift correction" if self.has_gradient_state else ""
+
+    def _make_findings(self) -> list[Finding]:
+        return super()._make_findings() + ([] if self._drift is None else self._drift.findings())
+
+    def _wait(self) -> None:
+        """Wait for the exchanges in the background."""
+        self._rounds.wait()
+        if self._drift is not None:
+            self._drift.wait()
+
+    def prepare_train_end(self) -> None:
+        """Wait for the exchanges in flight."""
+        # A rank that ended earlier would close the connections of the others.
+        self._wait()
+
     # Checkpoints.
+
+    def _shared_state(self, key: str | None) -> dict[str, Any]:
+        """Return the choices, and the shared state of the rounds with their origins under a key."""
+        drift = {} if self._drift is None else self._drift.shared_state()
+        return self._rounds.shared_state(key) | drift | {"choices": self._choices()}
+
+    def _load_shared_state(self, state: Mapping[str, Any], key: str | None) -> None:
+        self._rounds.load_shared_state(state, key)
+        if self._drift is not None:
+            self._drift.load_shared_state(state)
+
+    def _own_state(self, key: str | None = None) -> dict[str, Any]:
+        """Finish pending exchanges, and return this rank's state of the rounds and of the correction."""
+        if not self.has_failed_rank:
+            self._wait()
+        drift = {} if self._drift is None else self._drift.own_state()
+        return self._rounds.own_state(key) | drift
+
+    def _load_own_state(self, state: Mapping[str, Any], key: str | None = None) -> None:
+        self._rounds.load_own_state(state, key)
+        if self._drift is not None:
+            self._drift.load_own_state(state)
 
     @property
     def _saved_copies(self) -> tuple[int, int]:
-        return self.num_replicas, 2 * self.num_replicas * self.drift_correction
+        return self.num_replicas, 2 * self.num_replicas * (self.drift_correction is True)
 
     def average_over_ranks(
         self, state: Mapping[str, Any], exchange: Collectives

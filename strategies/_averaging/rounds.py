@@ -34,7 +34,6 @@ from lightning_sgd.functional.distributed.quantization import (
     rotate,
 )
 from lightning_sgd.strategies._averaging.compensation import ShorteningMeter, StartSums
-from lightning_sgd.strategies._averaging.drift_correction import DriftCorrection
 from lightning_sgd.strategies._averaging.moment_matching import MomentMatching
 from lightning_sgd.strategies._averaging.round_means import (
     Mean,
@@ -46,7 +45,6 @@ from lightning_sgd.strategies._averaging.round_means import (
     places_of,
 )
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
-from lightning_sgd.strategies._comm.replica_groups import Counterparts
 from lightning_sgd.strategies._guards.few_bits_check import FewBitsCheck
 from lightning_sgd.strategies._guards.requirements import is_elementwise
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters
@@ -72,7 +70,6 @@ class RoundSettings:
     make_outer: MakeOptimizer | None = None
     num_fragments: int = 1
     compression: Compression | None = None
-    drift_correction: bool = False
     is_elastic: bool = False
     in_background: bool = False
     start_sums: StartSums | None = None
@@ -304,7 +301,7 @@ class _Measured(NamedTuple):
 
 
 class Rounds:
-    """The rounds, drift corrections and matchings of second moments of a rank, one of each per optimizer.
+    """The rounds and matchings of second moments of a rank, one of each per optimizer.
 
     A parameter belongs to one round. Those that several optimizers hold have a joint one, which is due whenever one of
     theirs is. It waits for the end of the batch, so that it follows the steps of all of them.
@@ -316,7 +313,6 @@ class Rounds:
         matchings: Empty unless the strategy has added them.
         is_in_batch: Whether :meth:`synchronize_joint` will be called at the end of the batch.
         has_origin: Whether the rounds keep the weights at which they began, as :class:`Round` has decided.
-        has_state: Whether a boundary depends on more than the present weights.
     """
 
     def __init__(
@@ -341,13 +337,7 @@ class Rounds:
         if kind is None:
             self._bare_meters = [settings.make_meter() for _ in replicas]
         self.matchings: list[MomentMatching] = []
-        self.corrections = [
-            DriftCorrection(peers, replica)
-            for replica in replicas
-            if settings.drift_correction and isinstance(peers := settings.peers, Counterparts)
-        ]
         self.has_origin = any(each.origin is not None for each in self._own)
-        self.has_state = self.has_origin or bool(self.corrections)
 
     def __iter__(self) -> Iterator[Round]:
         yield from self._own
@@ -356,6 +346,11 @@ class Rounds:
 
     def __getitem__(self, index: int) -> Round:
         return self._own[index]
+
+    @property
+    def are_delayed(self) -> bool:
+        """Whether means are used one boundary after their exchange has started."""
+        return any(each.is_delayed for each in self._own)
 
     def _assign(self, *_: object) -> None:
         """Give each trainable parameter to its round."""
@@ -458,8 +453,6 @@ class Rounds:
             each.restart(reloaded, may_differ)
         for replica in self.replicas:
             replica.restart(reloaded)
-        for correction in self.corrections:
-            correction.restart(reloaded)
 
     def synchronize(self, replica: OptimizerParameters, fragment: int) -> None:
         """Act at a boundary of an optimizer; all ranks call this together."""
@@ -484,11 +477,6 @@ class Rounds:
         for fragment in sorted(set(due.values())):
             assert self._joint is not None
             self._joint.synchronize(fragment)
-
-    def update_correction(self, replica: OptimizerParameters) -> None:
-        """Exchange the control variates at the end of a period; all ranks call this together."""
-        if self.corrections:
-            self.corrections[replica.index].update()
 
     def match_moments(self, replica: OptimizerParameters) -> None:
         """Match an optimizer's second moments at a boundary, if that is due; all ranks call this together."""
@@ -532,7 +520,7 @@ class Rounds:
                 )
 
     def own_state(self, key: str | None = None) -> dict[str, Any]:
-        """Return this rank's error feedback, measurements and corrections, and under a key what its rounds keep."""
+        """Return this rank's error feedback and measurements, and under a key what its rounds keep."""
         state: dict[str, Any] = {}
         if key is not None:
             state[key] = [entry for each in self for entry in each.own_states()]
@@ -548,8 +536,6 @@ class Rounds:
             ]
         if self.matchings:
             state["second_moments"] = [each.state_dict() for each in self.matchings]
-        if self.corrections:
-            state["drift_correction"] = [each.state_dict() for each in self.corrections]
         return state
 
     def load_own_state(self, state: Mapping[str, Any], key: str | None = None) -> None:
@@ -576,9 +562,6 @@ class Rounds:
             measured.meter.load_samples(samples, measured.listed)
         for matching, pending in zip(self.matchings, state.get("second_moments", ()), strict=False):
             matching.load_state_dict(pending)
-        saved = state.get("drift_correction", [{}] * len(self.corrections))
-        for correction, variates in zip(self.corrections, saved, strict=False):
-            correction.load_state_dict(variates)
 
 
 def refuse_on_shards(make: MakeOptimizer | None) -> None:

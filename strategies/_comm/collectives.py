@@ -95,6 +95,7 @@ class Collectives:
         rank: This rank within the group, as all ranks that methods take and return.
         ranks: The global ranks of the group.
         inside: The ranks of this rank's replica; ``None`` if it has one.
+        side: A second connection between the replicas; see :meth:`add_side`.
         means_are_finite: Whether all means of trainable weights so far were checked, and had no infinite entry.
     """
 
@@ -116,6 +117,7 @@ class Collectives:
         self._in_flight: list[InFlight] = []
         self.inside: Collectives | None = None
         self._between: Collectives | None = None
+        self.side: Collectives | None = None
         self._parent: Collectives | None = None
         on_device = device is not None and device.type != "cpu"
         self._is_nccl = on_device and dist.get_backend(self.world) != "gloo"
@@ -146,6 +148,14 @@ class Collectives:
     def split(self, inside: Collectives | None, between: Collectives) -> None:
         """Add the two levels of communication, whose traffic and failures count as those of this object."""
         self.inside, self._between = inside, between
+        self._adopt_levels()
+
+    def add_side(self, side: Collectives) -> None:
+        """Add a level between the replicas whose exchanges need not be in any order with those of :attr:`peers`."""
+        self.side = side
+        self._adopt_levels()
+
+    def _adopt_levels(self) -> None:
         for level in self._levels:
             level._parent, level._queue = self, self._queue
             level.failure_reports = self.failure_reports
@@ -162,7 +172,7 @@ class Collectives:
 
     @property
     def _levels(self) -> list[Collectives]:
-        return [level for level in (self.inside, self._between) if level is not None]
+        return [level for level in (self.inside, self._between, self.side) if level is not None]
 
     @property
     def is_valid(self) -> bool:

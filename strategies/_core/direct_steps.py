@@ -97,7 +97,7 @@ class DirectSteps:
     def _begin(self, replica: OptimizerParameters) -> None:
         self._step.call(Phase.BEGIN, replica)
         self._begun[replica], replica.loss = True, None
-        self._step.gradients_ready(replica, may_be_empty=False)
+        self._step.gradients_ready(replica, is_direct=True)
         self._step.before_update(replica)
 
     def count(self) -> None:

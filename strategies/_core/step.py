@@ -49,7 +49,10 @@ class Step:
         patches: Of the precision plugin and the loops, for as long.
         has_hooks: Whether user code on any rank may write the weights between the closure and ``BEFORE_UPDATE``.
         is_updating: Whether an update or its round has begun to change the weights, and has not finished.
+        is_direct: Whether the present step bypasses Lightning's optimizer.
     """
+
+    is_direct = False
 
     def __init__(self, method: Family) -> None:
         self.method, self.patches = method, Patches()
@@ -121,9 +124,10 @@ class Step:
         return output
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]  # torch has no annotations here
-    def gradients_ready(self, replica: OptimizerParameters, *, may_be_empty: bool = True) -> bool:
+    def gradients_ready(self, replica: OptimizerParameters, *, is_direct: bool = False) -> bool:
         """Let the method process the gradients, and tell whether the step counts."""
         method, loads, self._is_judged = self.method, self.method.reloads, False
+        self.is_direct = is_direct
         self.call(Phase.GRADIENTS_READY, replica)
         # Hooks may still restore perturbed weights, but state that enters the gradient cannot wait for them.
         if loads is not None and (
@@ -131,7 +135,7 @@ class Step:
         ):
             self._is_judged = True
             self._restart(loads.before_update(replica, is_quiet=True))
-        counts = not (may_be_empty and method.is_empty_step(replica))
+        counts = is_direct or not method.is_empty_step(replica)
         method.follow_parameters(replica)
         if self.local_gradients is not None:
             self.local_gradients.before_step(replica.tensors)

@@ -129,6 +129,9 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
             file on rank 0. Requires a file system that all ranks share.
         optimizer_state: Whether to ``match`` the rows and columns of Adam's second moments every 16 steps, in the
             background, or let each rank ``keep`` its own. ``auto`` matches them.
+        drift_correction: For data that differs between ranks: correct each gradient as ``LocalSGDStrategy`` does. The
+            corrections travel in the background, and so are one round older. ``auto`` turns it on once the gradients
+            show that the data differs.
 
     Raises:
         ValueError: If an argument is out of range, or arguments contradict each other.
@@ -178,17 +181,21 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         save_distributed_checkpoint: bool = False,
         *,
         optimizer_state: _StatePolicy = "auto",
+        drift_correction: bool | Auto = "auto",
     ) -> None:
         expect_one_of(optimizer_state, _StatePolicy, "optimizer_state", "The default is 'auto'.")
-        # The configs that 0.7.0 has saved give all four, and have no `optimizer_state`. They keep their meaning.
+        # The configs that 0.7.0 has saved give all four, and neither of these two. They keep their meaning.
         given = (pullback, anchor_momentum, lr_compensation, outer_optimizer)
         is_saved_config = None not in given and "auto" not in given
         if is_saved_config and optimizer_state == "auto":
             optimizer_state = "keep"
+        if is_saved_config and drift_correction == "auto":
+            drift_correction = False
         super().__init__(
             buffers=buffers,
             optimizer_state=optimizer_state,
             lr_compensation=lr_compensation,
+            drift_correction=drift_correction,
             initial_weights=initial_weights,
             sigterm_every_n_batches=sigterm_every_n_batches,
             process_group_backend=process_group_backend,
@@ -283,19 +290,20 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
 
     def _describe(self) -> str:
         waits = "" if self.in_background else ", without overlap"
+        drift = self._describe_drift()
         begin, parts = describe_warm_up(self.warmup_steps), self._describe_exchange()
         if not self._has_anchor:
             step = "with a delay"
             if self.make_outer is not None:
                 step = f"after each exchange {describe_outer_step(self.make_outer)}"
-            return f"{begin}averaged every {self.period} steps{parts}{waits}, {step}"
+            return f"{begin}averaged every {self.period} steps{parts}{waits}, {step}{drift}"
         effective = effective_step(self.pullback, self.anchor_momentum)
         steps = f"learning rate effectively scaled by {effective:.2f}"
         if self.lr_compensation:
             steps = "pullback compensated"
         when = f"every {self.period} steps{parts}{waits}"
         pulled = detail(f"{begin}pulled towards the previous round's mean", "pulled together")
-        return pulled + detail(f" {when}", f" every {self.period} steps") + f", {steps}"
+        return pulled + detail(f" {when}", f" every {self.period} steps") + f", {steps}{drift}"
 
     def describe_alone(self) -> str:
         """Describe the outer optimizer, which also applies on a single rank."""
@@ -338,8 +346,10 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         elif (fragment := self._due_fragment(replica)) is not None:
             self._rounds.synchronize(replica, fragment)
             self._rounds.match_moments(replica)
+            if fragment == self.fragments - 1:
+                self._end_period(replica)
             if not self.in_background:
-                self._rounds.wait()
+                self._wait()
         self._peak_bytes.end_step(self.traffic)
 
     def _due_fragment(self, replica: OptimizerParameters) -> int | None:
@@ -357,13 +367,8 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
     @contextmanager
     def paused_for_hooks(self) -> Iterator[None]:
         """Wait for the exchanges in flight."""
-        self._rounds.wait()
+        self._wait()
         yield
-
-    def prepare_train_end(self) -> None:
-        """Wait for the exchanges in flight."""
-        # A rank that ended earlier would close the connections of the others.
-        self._rounds.wait()
 
     def own_metrics(self) -> dict[str, float]:
         """Return the peak of the traffic, and how far this rank's model was from the anchor at the last boundary."""
@@ -373,22 +378,19 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
 
     def own_state(self) -> dict[str, Any]:
         """Finish pending averages, and return anchors with their velocities."""
-        if not self.has_failed_rank:
-            self._rounds.wait()
-        return self._rounds.own_state(self.own_keys[0])
+        return self._own_state(self.own_keys[0])
 
     def load_own_state(self, state: dict[str, Any]) -> None:
         """Restore anchors and velocities, or this rank's weights at the start of the pending exchange."""
-        self._rounds.load_own_state(state, self.own_keys[0])
+        self._load_own_state(state, self.own_keys[0])
 
     def shared_state(self) -> dict[str, Any]:
         """Return the choices, and the states of the outer optimizers."""
-        state = self._rounds.shared_state(None if self._has_anchor else "delayed")
-        return state | {"choices": self._choices()}
+        return self._shared_state(None if self._has_anchor else "delayed")
 
     def load_shared_state(self, state: dict[str, Any]) -> None:
         """Restore the states of the outer optimizers."""
-        self._rounds.load_shared_state(state, None if self._has_anchor else "delayed")
+        self._load_shared_state(state, None if self._has_anchor else "delayed")
 
 
 def _saved_anchor(saved: SavedRun) -> bool:

@@ -448,7 +448,7 @@ def test_the_history_can_be_kept_in_half_precision():
 def test_a_history_that_does_not_fit_is_refused_before_it_is_made():
     w = torch.nn.Parameter(torch.ones(1000))
     w.grad = torch.ones(1000)
-    free = "lightning_sgd.optimizers.ml_bfgs.history._free_bytes"
+    free = "lightning_sgd.optimizers.ml_bfgs.history.free_bytes"
     with mock.patch(free, return_value=50_000):
         # (4 averages + 1 direction + 2 · 10 rows) · 1000 · 4 bytes = 100 kB
         with pytest.raises(ValueError, match=r"Expected `history_size` .* needs 0\.0001 GB"):

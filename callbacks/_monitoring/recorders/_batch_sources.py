@@ -20,6 +20,7 @@ from lightning_sgd._tensors.devices import upload
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd.callbacks._monitoring.recorders.recorder import ModuleIndex, flat_gradient
 from lightning_sgd.callbacks._monitoring.recorders.taps import Taps
+from lightning_sgd.functional.distributed.skew import num_copies
 from lightning_sgd.functional.noise._sparse import count_sketch
 from lightning_sgd.functional.noise.gradient_sample import flattened, num_reals
 from lightning_sgd.functional.noise.step_noise import (
@@ -104,6 +105,10 @@ class Source(ABC):
         """Return which assumption the steps since the last call have violated, equal on all ranks."""
         return None
 
+    def has_same_data(self, trainer: Trainer) -> bool:
+        """Return whether this rank has seen that all ranks have the same gradients."""
+        return False
+
     def is_distorted(self, trainer: Trainer, is_small: bool) -> bool:
         """Return whether the updates distort the estimate, given whether the gradient outweighs its noise."""
         return False
@@ -149,16 +154,31 @@ class Microbatches(Source):
         self.rows = [] if has_stepped else [sums]
         if not has_stepped:
             return None
-        if self.is_shared:
-            reduce_step([(sums, None)], stride)
+        self._share(sums, stride)
         total, squares = sums[:-2].view(2, -1)
         return batch_terms(total, squares, sums[-2], sums[-1]) * self._weights
+
+    def _share(self, sums: Tensor, stride: int) -> None:
+        """Add the sums of other ranks."""
 
 
 class Ranks(Microbatches):
     """Compare the gradients of all ranks and micro-batches, with one small all-reduce per recorded step."""
 
     name, words, is_shared = "ranks", "the gradients of each rank in the training steps", True
+    _last_sums: tuple[Tensor, Tensor] | None = None  # of this rank, and of all
+
+    def _share(self, sums: Tensor, stride: int) -> None:
+        own = sums.clone()
+        reduce_step([(sums, None)], stride)
+        self._last_sums = own, sums
+
+    def has_same_data(self, trainer: Trainer) -> bool:
+        """Return whether this rank's gradient of the last recorded step was the mean of all ranks."""
+        if self._last_sums is None:
+            return False
+        own, total = (sums[: len(self._weights)] for sums in self._last_sums)
+        return num_copies(own, total[None] / trainer.world_size) == 1
 
 
 class Successive(Source):

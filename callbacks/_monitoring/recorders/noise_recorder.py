@@ -209,7 +209,8 @@ class NoiseRecorder(Recorder):
     def estimate_noise(self, trainer: Trainer, is_final: bool) -> NoiseEstimate | None:
         """Return the means since the last call; a collective."""
         noises = self._take(trainer)
-        (size,) = reduce_max(trainer, [self.batch_size])
+        is_same = self._source is not None and self._source.has_same_data(trainer)
+        size, differs = reduce_max(trainer, [self.batch_size, float(not is_same)])
         self.batch_size = 0
         if not noises:
             return None
@@ -221,9 +222,8 @@ class NoiseRecorder(Recorder):
         ):
             noises = {name: with_replacement(x, len(loader.dataset)) for name, x in noises.items()}
         batch_size = samples_per_step(trainer, int(size))
-        return NoiseEstimate(
-            trainer.global_step, noises, batch_size, [str(self.source), *self.names]
-        )
+        basis = [str(self.source), *self.names]
+        return NoiseEstimate(trainer.global_step, noises, batch_size, basis, not differs)
 
     def _take(self, trainer: Trainer) -> dict[str, GradientNoise]:
         if self._source is not None and (reason := self._source.check(trainer)):

@@ -31,12 +31,14 @@ class NoiseEstimate(NamedTuple):
         noises: By parameter, and for all of them under ``""``.
         batch_size: Samples of an optimizer step.
         basis: Names of what was measured. Estimates are pooled only while these stay the same.
+        has_same_data: Whether all ranks had the same gradients, so that these say nothing about the noise.
     """
 
     step: int
     noises: dict[str, GradientNoise]
     batch_size: int
     basis: list[str]
+    has_same_data: bool = False
 
 
 class FinishedStep(NamedTuple):

@@ -15,7 +15,7 @@ clipping has removed from one step thus does not return in the corrections of th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 import torch
 from torch import Tensor
@@ -24,6 +24,8 @@ from lightning_sgd._tensors.shards import full_tensor
 from lightning_sgd.functional.distributed.block_layout import BLOCK
 from lightning_sgd.functional.distributed.flat_buffers import elements
 from lightning_sgd.functional.distributed.quantization import FORMATS
+
+_WIRE = FORMATS["int4"]
 
 
 @torch.no_grad()
@@ -66,33 +68,39 @@ def correct_(
     return norm.isfinite()
 
 
-def new_correction(
-    mean_gradient: Tensor,
-    num_workers: int,
-    all_reduce: Callable[[Tensor, Callable[[Tensor], Tensor]], Tensor],
-) -> Tensor:
-    """Return the mean of all workers' gradients minus this worker's, exchanging them in int4.
+def pack_gradient(mean_gradient: Tensor, num_workers: int) -> Tensor:
+    """Encode a vector in int4, as bytes of shape (n, …): one part of whole blocks for each of n workers."""
+    num_blocks = -(-len(mean_gradient) // (num_workers * BLOCK))
+    blocks = mean_gradient.new_zeros(num_workers * num_blocks, BLOCK)
+    blocks.view(-1)[: len(mean_gradient)] = mean_gradient
+    return _WIRE.pack_(blocks).view(num_workers, num_blocks, _WIRE.block_bytes)
+
+
+def mean_of_parts(parts: Tensor, dtype: torch.dtype) -> Tensor:
+    """Average the same part of all workers' :func:`pack_gradient`, and encode the mean again."""
+    return _WIRE.pack_mean_(parts.new_zeros(parts.shape[1], BLOCK, dtype=dtype), parts)
+
+
+def new_correction(own: Tensor, mean: Tensor, like: Tensor) -> Tensor:
+    """Return the mean of all workers' gradients minus this worker's.
 
     This worker's gradient is subtracted as it was sent, so its rounding error cancels in the sum of the corrections.
 
     Args:
-        mean_gradient: A vector.
-        num_workers: Number of workers [n], which all call this together.
-        all_reduce: Given packed parts of shape (n, …) and a function, returns in row i the function of all workers'
-            i-th parts.
+        own: This worker's :func:`pack_gradient`.
+        mean: The :func:`mean_of_parts` of each part.
+        like: Has the dtype and the device of the result.
 
     Returns:
         A vector, padded with zeros to whole blocks per worker.
+
+    Example:
+        >>> own, other = (pack_gradient(torch.tensor([x]), 2) for x in (7.0, 21.0))
+        >>> mean = torch.stack([mean_of_parts(x, torch.float32) for x in torch.stack([own, other], dim=1)])
+        >>> new_correction(own, mean, torch.empty(0))[:2]
+        tensor([7., 0.])
     """
-    num_blocks = -(-len(mean_gradient) // (num_workers * BLOCK))
-    blocks = mean_gradient.new_zeros(num_workers * num_blocks, BLOCK)
-    blocks.view(-1)[: len(mean_gradient)] = mean_gradient
-    wire, vector = FORMATS["int4"], blocks.view(-1)
-    averaged = all_reduce(
-        wire.pack_(blocks).unflatten(0, (num_workers, num_blocks)),
-        lambda rows: wire.pack_mean_(rows.new_zeros(num_blocks, BLOCK, dtype=blocks.dtype), rows),
-    )
-    # Packing has left the rounding error, so this is the negative of what was sent.
-    vector[: len(mean_gradient)] -= mean_gradient
-    wire.add(vector, averaged.flatten(0, 1).to(blocks.device), out=vector)
+    vector = like.new_zeros(own.shape[0] * own.shape[1] * BLOCK)
+    _WIRE.add(vector, own.flatten(0, 1).to(like.device), out=vector)
+    _WIRE.add(vector.neg_(), mean.flatten(0, 1).to(like.device), out=vector)
     return vector

@@ -7,13 +7,13 @@ built from where there is none yet: after loading, copying, or a change of type.
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import expect
+from lightning_sgd._tensors.devices import free_bytes
 from lightning_sgd._tensors.shards import AddsUp
 from lightning_sgd.functional.optim.kernels import converted
 from lightning_sgd.functional.optim.ml_bfgs import multiply_rows
@@ -182,7 +182,7 @@ def _expect_room(
     size: int, num_pairs: int, dtype: torch.dtype, pair_dtype: torch.dtype, device: torch.device
 ) -> None:
     needed = size * ((NUM_AVERAGES + 1) * dtype.itemsize + 2 * num_pairs * pair_dtype.itemsize)
-    free = _free_bytes(device)
+    free = free_bytes(device)
     expect(
         free is None or needed <= free,
         "history_size",
@@ -190,19 +190,3 @@ def _expect_room(
         f"{num_pairs}, which needs {needed / 1e9:.3g} GB",
         "Use a smaller `history_size`, `history_dtype='bfloat16'`, or sharded parameters.",
     )
-
-
-def _free_bytes(device: torch.device) -> int | None:
-    """Return the free memory of a device, or ``None`` where it cannot be known."""
-    if device.type == "cuda":
-        # What the allocator of torch holds unused is free, too.
-        unused = torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
-        return torch.cuda.mem_get_info(device)[0] + unused
-    if device.type != "cpu":
-        return None
-    try:
-        with Path("/proc/meminfo").open(encoding="utf-8") as lines:
-            (available,) = (line for line in lines if line.startswith("MemAvailable"))
-        return int(available.split()[1]) * 1024
-    except (OSError, ValueError):
-        return None
