@@ -37,7 +37,7 @@ from torch.utils._pytree import tree_leaves
 import lightning_sgd as sgd
 from benchmarks._shared import argument_parser, command, publish, silence, table_head
 from lightning_sgd._tensors import devices
-from lightning_sgd.functional.distributed import lr_compensation, quantization
+from lightning_sgd.functional.distributed import lr_compensation, quantization, skew
 from lightning_sgd.strategies._averaging.rounds import Round, RoundSettings
 from lightning_sgd.strategies._comm.in_flight import ThreadedWork
 from lightning_sgd.strategies._comm.replica_groups import Slices
@@ -89,8 +89,12 @@ class Setting(NamedTuple):
     cycle: int = 1
 
 
-# The second moments have a row of their own, because they are matched less often than a period ends.
-PLAIN: dict[str, Any] = {"optimizer_state": "keep", "lr_compensation": False}
+# The second moments and the measurement of skew have rows of their own, because their cycles are longer than a period.
+PLAIN: dict[str, Any] = {
+    "optimizer_state": "keep",
+    "lr_compensation": False,
+    "drift_correction": False,
+}
 LOCAL = partial(sgd.LocalSGDStrategy, **PLAIN)
 OVERLAP = partial(sgd.OverlapLocalSGDStrategy, **PLAIN)
 GOSSIP = partial(sgd.GossipPGAStrategy, **PLAIN)
@@ -99,6 +103,9 @@ SETTINGS = {
     "Local SGD, period 8": Setting(partial(LOCAL, period=8), 8),
     "Local SGD, period 8, matched moments": Setting(
         partial(LOCAL, period=8, optimizer_state="match"), 16
+    ),
+    "Local SGD, period 8, measured skew": Setting(
+        partial(LOCAL, period=8, drift_correction="auto"), 24
     ),
     "Local SGD, period 4, int4": Setting(partial(LOCAL, period=4, compression="int4"), 4),
     "Local SGD, period 4, int2, compensated": Setting(
@@ -115,6 +122,7 @@ SETTINGS = {
     ),
     "Overlap, anchor, period 2": Setting(partial(OVERLAP, outer_optimizer="average"), 2),
     "Gossip-PGA": Setting(GOSSIP, 6),
+    "Gossip-PGA, measured skew": Setting(partial(GOSSIP, drift_correction="auto"), 24),
     "Gossip-PGA, compensated": Setting(partial(GOSSIP, lr_compensation=True), 6),
     "Byzantine": Setting(sgd.ByzantineStrategy),
     "Stochastic-Sign": Setting(sgd.StochasticSignStrategy),
@@ -246,6 +254,7 @@ def counting(totals: Counter[str]) -> Iterator[None]:
         # Samples of the weights do not shrink with the width, and only here would be a visible fraction of the model.
         mock.patch.object(reload_watch, "Sampler", lambda params: Sampler(list(params)[:1])),
         mock.patch.object(lr_compensation, "SAMPLE_SIZE", 256),
+        mock.patch.object(skew, "SAMPLE_SIZE", 64),
         mock.patch.object(few_bits_check, "WIDTH", 1),
         Counting(totals),
     ):
@@ -350,13 +359,15 @@ def main() -> None:
     int2, int1 = time_round("int2")[1] / ours, time_round("int1")[1] / ours
     conditions = (
         f"Counted, not timed: what rank 0 of {args.num_ranks} adds to an AdamW step of a single simulated CUDA device, "
-        "averaged over a period without logging. The learning rate is compensated, and second moments are matched, "
-        "only where a row says so. The model has the 293 tensors of a GPT with 24 layers, in float32. It "
+        "averaged over a period without logging. The learning rate is compensated, second moments are matched, "
+        "and skew is measured only where a row says so. "
+        "The model has the 293 tensors of a GPT with 24 layers, in float32. It "
         "has a million weights, and is cut into as many chunks as one with a billion. Each operator that is no view is "
         "one launch, which reads its inputs and writes its outputs once, although CUDA splits a `_foreach` operator "
         "into several. Background threads are included, and the collectives' own kernels and copies are not. "
         "The samples that detect a rollback cover only the first tensor here, those of `lr_compensation` 256 "
-        "weights, and those for the warnings of few bits one per tensor, since they do not scale with the model. "
+        "weights, and those for skew and for the warnings of few bits one per tensor, "
+        "since they do not scale with the model. "
         "Whole blocks add 3.7% to these narrow tensors."
     )
     timed = (

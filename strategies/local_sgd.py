@@ -103,7 +103,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         drift_correction: For data that differs between ranks: add to each gradient the difference between the mean
             gradient of all ranks and of this rank in the last round (control variates, as in SCAFFOLD). It is
             exchanged in int4, and takes 8 bytes of memory per parameter. ``auto`` turns it on once the gradients show
-            that the data differs.
+            that the data differs, unless there is an outer optimizer.
         lr_compensation: Keep a learning rate that was tuned for DDP: lengthen the steps of an optimizer that normalizes
             them, such as Adam, by as much as averaging shortens them, at most √n times for n replicas. Schedulers,
             loggers and decoupled weight decay are not affected. ``auto`` turns it on if there is a period and no outer

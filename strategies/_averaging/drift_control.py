@@ -27,12 +27,17 @@ NUM_KEPT_COPIES = 2
 class Obstacle(Enum):
     """What rules out the correction. Checkpoints store the values."""
 
+    OUTER = "outer_optimizer"
     SPARSE = "sparse_gradients"
     DIRECT = "direct_steps"
     MEMORY = "memory"
 
 
 REMEDIES = {
+    Obstacle.OUTER: (
+        "the correction has not helped with an outer optimizer",
+        "Shuffle the data across the ranks, or compare with `drift_correction=True`.",
+    ),
     Obstacle.SPARSE: (
         "some gradients are sparse",
         "Shuffle the data across the ranks, or give the sparse embeddings an optimizer of their own.",
@@ -64,6 +69,7 @@ class DriftControl:
         step: Of the strategy, whose replicas and collectives these are.
         is_forced: Whether to correct from the start, instead of measuring.
         is_delayed: Whether a correction is used one round after its exchange has started.
+        has_outer: Whether an outer optimizer takes the place of the average.
         make_peers: Connects the replicas for the exchange of corrections; a collective.
         can_drift: Tells whether different data would change the mean of an optimizer's steps now.
         announce: Called with each finding when it is made.
@@ -80,6 +86,7 @@ class DriftControl:
         warmup_steps: int,
         is_forced: bool,
         is_delayed: bool,
+        has_outer: bool,
         make_peers: Callable[[], Counterparts],
         can_drift: Callable[[OptimizerParameters], bool],
         announce: Callable[[Finding], None],
@@ -92,12 +99,12 @@ class DriftControl:
         self._warmup_steps = warmup_steps
         self._is_forced = is_forced
         self._is_delayed = is_delayed
+        self._has_outer = has_outer
         self._make_peers = make_peers
         self._can_drift = can_drift
         self._announce = announce
         self.corrections: dict[int, DriftCorrection] = {}
         self._clipping: UserClipping | None = None
-        # An optimizer is measured until it has a verdict.
         self._meters: dict[int, SkewMeter] = {}
         self._verdicts: dict[int, Verdict] = {}
         self._seen: list[set[Obstacle]] = [set() for _ in self._replicas]  # by this rank
@@ -113,8 +120,9 @@ class DriftControl:
             self._make_peers(), replica, is_delayed=self._is_delayed, is_forced=self._is_forced
         )
         if self._clipping is None:
-            self._clipping = UserClipping(self._step, self._trainer, self._warmup_steps)
-        self._clipping.replicas.append(replica)
+            self._clipping = UserClipping(
+                self._step, self._trainer, self.corrections, self._warmup_steps
+            )
 
     def before_step(self, replica: OptimizerParameters) -> None:
         """Correct or measure the gradients of a step after the warm-up."""
@@ -123,8 +131,10 @@ class DriftControl:
             # The gradients of a direct step may be unscaled already, or not computed yet.
             if not self._step.is_direct:
                 correction.apply(self._trainer, self._clipping.limit)
-        elif (meter := self._meters.get(replica.index)) is not None:
-            meter.record(getattr(self._trainer.precision_plugin, "scaler", None))
+        elif self._is_measured(replica):
+            self._meters[replica.index].record(
+                getattr(self._trainer.precision_plugin, "scaler", None)
+            )
             if self._step.is_direct:
                 self._seen[replica.index].add(Obstacle.DIRECT)
             if any(x.grad is not None and x.grad.layout != torch.strided for x in replica.tensors):
@@ -134,19 +144,25 @@ class DriftControl:
         """Exchange the corrections or the measurements, after the round that ends a period."""
         if (correction := self.corrections.get(replica.index)) is not None:
             correction.update()
-        elif (meter := self._meters.get(replica.index)) is not None and meter.at_boundary():
-            if meter.test.is_skewed and self._can_drift(replica):
-                self._decide(replica, meter.test.cosine)
+        elif self._is_measured(replica) and self._meters[replica.index].at_boundary():
+            test = self._meters[replica.index].test
+            if test.is_skewed and self._can_drift(replica):
+                self._decide(replica, test.cosine)
             elif self._equal_at is None and self._are_all_equal():
                 self._equal_at = replica.num_steps
                 self._announce(same_data(replica.num_steps))
 
+    def _is_measured(self, replica: OptimizerParameters) -> bool:
+        return not self._is_forced and replica.index not in self._verdicts
+
     def _are_all_equal(self) -> bool:
         # One optimizer's gradients may be equal by design, as those of a temperature after an all-gather are.
-        return not self._verdicts and all(each.test.is_equal for each in self._meters.values())
+        return all(each.test.is_equal for each in self._meters.values())
 
     def _decide(self, replica: OptimizerParameters, cosine: float) -> None:
         seen = self._seen[replica.index]
+        if self._has_outer:
+            seen.add(Obstacle.OUTER)
         if not self._has_memory(replica):
             seen.add(Obstacle.MEMORY)
         self._exchange.meet(Purpose.STATE, replica.num_steps)
@@ -163,7 +179,6 @@ class DriftControl:
 
     def _accept(self, replica: OptimizerParameters, verdict: Verdict) -> None:
         self._verdicts[replica.index] = verdict
-        del self._meters[replica.index]
         if verdict.obstacle is None:
             self._turn_on(replica)
 
@@ -206,7 +221,7 @@ class DriftControl:
         return Finding(
             severity="warning",
             code="uncorrected_drift",
-            summary=f"the ranks hold different data, and the drift{which} cannot be corrected, because {reason}.",
+            summary=f"the ranks hold different data, and the drift{which} is not corrected, because {reason}.",
             action=action,
             details=details,
             values=values | {"obstacle": obstacle},
@@ -218,9 +233,14 @@ class DriftControl:
         return {"skew": [None if each is None else each._asdict() for each in verdicts]}
 
     def load_shared_state(self, state: Mapping[str, Any]) -> None:
-        """Restore :meth:`shared_state`."""
+        """Restore :meth:`shared_state`; after the trial of a learning rate finder, that takes a verdict back."""
+        if self._is_forced:
+            return
+        self.wait()
+        self.corrections.clear()
+        self._verdicts = {}
         for replica, saved in zip(self._replicas, state.get("skew", ()), strict=False):
-            if saved is not None and replica.index in self._meters:
+            if saved is not None:
                 self._accept(replica, Verdict(**saved))
 
     def own_state(self) -> dict[str, Any]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Callable, Container, Mapping, Set
 from functools import partial
 from itertools import compress
 from typing import Any, NamedTuple
@@ -202,6 +202,7 @@ class DriftCorrection:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore :meth:`state_dict`, or start from zero if it is empty. All ranks call this together."""
+        self._take_arrived()
         self._reset()
         if not state.get("slices"):
             return
@@ -228,18 +229,23 @@ class UserClipping:
 
     Corrections of gradients that are clipped already only balance the clipped gradients, which leaves the drift.
 
+    Args:
+        corrected: The indices of the optimizers whose gradients are corrected, which may change.
+
     Attributes:
         limit: The threshold and algorithm that this step applies after the correction, if any.
-        replicas: Those whose gradients are corrected.
     """
 
     limit: tuple[float, GradClipAlgorithmType] | None = None
 
-    def __init__(self, step: Step, trainer: Trainer, warmup_steps: int) -> None:
-        self.replicas: list[OptimizerParameters] = []
+    def __init__(
+        self, step: Step, trainer: Trainer, corrected: Container[int], warmup_steps: int
+    ) -> None:
         hooks = user_hooks(trainer, ["on_after_backward", "optimizer_step"])
         if trainer.lightning_module.automatic_optimization and not hooks:
             return  # no user code runs between the backward pass and the step
+        self._step = step
+        self._corrected = corrected
         self._warmup_steps = warmup_steps
         self._plugin, self._warns = trainer.precision_plugin, trainer.is_global_zero
         # By replica, from a backward pass to the step.
@@ -264,6 +270,8 @@ class UserClipping:
             )
         clip = self._deferred.pop(replica, None)
         self.limit = None if clip is None else clip.args[1:]
+        if self._step.is_direct:  # which is not corrected, and has no later phase
+            self._apply(replica)
 
     def _apply(self, replica: OptimizerParameters) -> None:
         if self.limit is not None:
@@ -276,8 +284,8 @@ class UserClipping:
         return original(*args)
 
     def _after_backward(self, original: Callable[..., Any], *args: Any) -> Any:
-        for replica in self.replicas:
-            if replica.num_steps >= self._warmup_steps:
+        for replica in self._step.method.replicas:
+            if replica.index in self._corrected and replica.num_steps >= self._warmup_steps:
                 self._versions[replica] = {
                     x: Version(x.grad) for x in replica.tensors if x.grad is not None
                 }

@@ -619,6 +619,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             warmup_steps=self.warmup_steps,
             is_forced=self.drift_correction is True,
             is_delayed=self._rounds.are_delayed,
+            has_outer=self.make_outer is not None,
             make_peers=self._connect_corrections,
             can_drift=self._can_drift,
             announce=partial(self._report_now, self._trainer),

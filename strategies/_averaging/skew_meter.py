@@ -99,6 +99,7 @@ class SkewMeter:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore :meth:`state_dict`."""
+        self.wait()
         self._begin_window()
         self._sample = None
         self._sketches = state["sketches"].to("cpu", copy=True)

@@ -131,7 +131,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
             background, or let each rank ``keep`` its own. ``auto`` matches them.
         drift_correction: For data that differs between ranks: correct each gradient as ``LocalSGDStrategy`` does. The
             corrections travel in the background, and so are one round older. ``auto`` turns it on once the gradients
-            show that the data differs.
+            show that the data differs, unless there is an outer optimizer.
 
     Raises:
         ValueError: If an argument is out of range, or arguments contradict each other.

@@ -47,6 +47,7 @@ STRATEGIES = {
 WITHOUT_MOMENTUM = "FSDP2 in a replica", "Local SGD"
 STRATEGIES |= {f"{x}, plain SGD": (STRATEGIES[x][0], "per-example") for x in WITHOUT_MOMENTUM}
 AVERAGING = "FSDP2", "FSDP2 in a replica", "Sharded step"
+SAME_DATA = [("auto", 1), ("auto", 2), ("ranks", 1), ("microbatches", 2), ("extra", 1)]
 
 
 class Halves(Regression):
@@ -96,6 +97,18 @@ def with_a_single_example_on_one_rank(rank):
     return monitor.recorder.source, monitor.times
 
 
+def with_the_same_data(source, accumulate):
+    torch.manual_seed(0)
+    batches = [(torch.randn(8, WIDTH), torch.randn(8)) for _ in range(12 * accumulate)]
+    monitor = noise(every_n_steps=4, source=source)
+    settings = {"devices": 2, "strategy": DDPStrategy(), "accumulate_grad_batches": accumulate}
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        trainer(monitor, steps=12, **settings).fit(Regression(), iter(batches))
+    said = [str(x.message) for x in caught if "CriticalBatchSizeMonitor" in str(x.message)]
+    return [(x.severity, x.code) for x in monitor.findings], monitor.noise_scale is None, said
+
+
 def everything(rank):
     gathers = mock.patch("torch.distributed.tensor.DTensor.full_tensor", side_effect=AssertionError)
     with warnings.catch_warnings(), torchrun(rank, 2):
@@ -103,6 +116,7 @@ def everything(rank):
         with gathers:
             found = {"FSDP2": fit("FSDP2")}
         found["uneven"] = with_a_single_example_on_one_rank(rank)
+        found |= {case: with_the_same_data(*case) for case in SAME_DATA}
         return found | {name: fit(name) for name in STRATEGIES if name not in found}
 
 
@@ -126,6 +140,15 @@ def test_all_ranks_find_the_closed_form(found, name):
 @pytest.mark.parametrize("name", ["DDP", *AVERAGING])
 def test_norms_are_those_of_the_whole_mean_gradient(found, name):
     assert found[0][name]["norms"] == pytest.approx(found[0]["DDP"]["expected norms"], rel=1e-5)
+
+
+@pytest.mark.parametrize("case", SAME_DATA, ids=str)
+def test_ranks_with_the_same_data_get_a_warning_instead_of_advice(found, case):
+    findings, has_no_scale, said = found[0][case]
+    assert findings == [("warning", "same_data")]
+    assert has_no_scale
+    assert len(said) == 1
+    assert "same data" in said[0]
 
 
 def test_ranks_measure_together_although_one_has_no_examples_to_compare(found):

@@ -59,6 +59,15 @@ def test_matching_second_moments_takes_no_copy_of_the_model(count):
     assert matched.peak < kept.peak + 0.05
 
 
+@pytest.mark.full_matrix
+@pytest.mark.parametrize("name", ["Local SGD, period 8", "Gossip-PGA"])
+def test_measuring_skew_adds_a_tenth_of_the_launches_and_no_copy(name, count):
+    plain, measured = count(name), count(f"{name}, measured skew")
+    assert plain.launches < measured.launches <= 1.1 * plain.launches
+    assert measured.on_device - plain.on_device < 0.01
+    assert measured.peak < plain.peak + 0.01
+
+
 @pytest.mark.parametrize(
     ("name", "launches", "moved", "peak"),
     [

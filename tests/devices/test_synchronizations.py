@@ -143,6 +143,26 @@ def test_a_replica_waits_once_per_step_however_many_buckets_it_averages(tmp_path
     assert list(map(len, small)) == list(map(len, large)) == [1, 5, 1, 1], (small, large)
 
 
+@pytest.mark.ranks
+@pytest.mark.full_matrix
+@pytest.mark.needs("cuda")
+@pytest.mark.parametrize(
+    "name", ["LocalSGDStrategy", "GossipPGAStrategy", "OverlapLocalSGDStrategy"]
+)
+def test_measuring_skew_adds_no_wait(name, tmp_path):
+    def count(drift_correction):
+        case = quiet_case(name, drift_correction=drift_correction)
+        case["trainer"]["max_epochs"] = 8  # two windows
+        seed_everything(0, verbose=False)
+        witness = Witness()
+        make_trainer(case, tmp_path, True, [witness]).fit(make_module(case), build(case["data"]))
+        return list(map(len, witness.synchronizations))
+
+    measured, plain = result_of(lambda: [count("auto"), count(False)], quiet_case(name), tmp_path)
+    assert len(plain) == 8 * NUM_STEPS
+    assert measured == plain
+
+
 class Edits(Callback):
     """Clamps before every step, diverges in the third, and rolls back after the fifth."""
 

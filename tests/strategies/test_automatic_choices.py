@@ -92,10 +92,18 @@ def test_a_checkpoint_of_0_7_0_keeps_its_defaults_through_later_checkpoints(name
     first = chosen(name, 4, released(name))
     for strategy in first, chosen(name, 4, checkpoint_of(first)):
         assert (strategy.lr_compensation, strategy.state_policy) == (False, "keep")
+        assert strategy.drift_correction is False
         assert strategy.period == {"local_sgd": 8, "gossip_pga": 6, "overlap_local_sgd": 2}[name]
         assert getattr(strategy, "outer_optimizer", "average") == "average"
     first.choose(None)  # a further `fit`
     assert (first.lr_compensation, first.state_policy) == (True, "match")
+    assert first.drift_correction == "auto"
+
+
+@pytest.mark.parametrize("name", ["local_sgd", "gossip_pga"])
+def test_an_earlier_checkpoint_with_corrections_continues_with_them(name, root):
+    path = root / "tests" / "checkpoints" / "d914324b" / f"{name}-drift" / "middle.ckpt"
+    assert chosen(name, 2, torch.load(path, weights_only=True)).drift_correction is True
 
 
 def test_arguments_take_precedence_over_a_checkpoint(released):

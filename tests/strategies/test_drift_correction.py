@@ -3,11 +3,11 @@
 import warnings
 from functools import partial
 
-import numpy as np
 import pytest
 import torch
 from lightning.pytorch.plugins import MixedPrecision
 from support import replica_checkpoints
+from support.int4 import int4
 from support.replica_training import (
     EXACT,
     Whole,
@@ -22,7 +22,7 @@ from support.training import loss_of
 from torch.distributed.fsdp import fully_shard
 from torch.nn.utils import clip_grad_norm_, clip_grad_value_, parameters_to_vector
 
-from lightning_sgd import GossipPGAStrategy, LocalSGDStrategy
+from lightning_sgd import GossipPGAStrategy, LocalSGDStrategy, OverlapLocalSGDStrategy
 
 NUM_RANKS, PERIOD, NUM_STEPS = 4, 3, 12
 LOCAL = partial(LocalSGDStrategy, period=PERIOD, drift_correction=True)
@@ -55,14 +55,6 @@ class Eventful(Whole):
 
     def configure_optimizers(self):
         return torch.optim.AdamW(self.parameters(), lr=0.02, eps=0.1, weight_decay=0.1)
-
-
-def int4(vector):
-    blocks = []
-    for block in np.split(vector.numpy(), range(256, len(vector), 256)):
-        scale = np.float32(np.abs(block).max() / 7)
-        blocks.append(np.rint(block / (float(scale) or 1)).astype(np.float32) * scale)
-    return torch.from_numpy(np.concatenate(blocks)).double()
 
 
 def by_hand(algorithm, has_scaler, gossips):
@@ -173,10 +165,11 @@ def test_the_fixed_point_is_the_minimizer_of_the_sum(tmp_path):
     ]
     runs = [(partial(LOCAL, **each), Quadratic) for each in variants]
     runs.append((partial(GOSSIP, order="overlap"), Quadratic))
+    runs.append((partial(OverlapLocalSGDStrategy, drift_correction=True), Quadratic))
     found = train_each(tmp_path, 2, runs, max_epochs=6, limit_val_batches=0)
     plain, *corrected = (float(ranks[0]["final"][0]) for ranks in found)
     assert plain == pytest.approx(4 * (1 - 0.7**3) / (2 - 0.7**3 - 0.9**3), abs=1e-3)  # 2.83
-    assert corrected == pytest.approx([3.0] * 3, abs=0.01)
+    assert corrected == pytest.approx([3.0] * 4, abs=0.01)
 
 
 @pytest.mark.ranks
@@ -197,9 +190,11 @@ def test_a_round_adds_half_a_byte_per_trainable_parameter(tmp_path):
             self.net = network(5000)
             self.net[0].requires_grad_(False)
 
-    (ranks,) = train_each(tmp_path, 2, [(partial(LOCAL, period=7), Wide)], limit_val_batches=0)
-    num_trainable = 5000 * 15 + 15 + 15 + 1  # of 8 bytes, in two rounds
-    assert ranks[0]["num_bytes"] == pytest.approx(2 * num_trainable * (8 + 132 / 256), rel=2e-3)
+    runs = [(partial(LOCAL, period=7, drift_correction=is_on), Wide) for is_on in (True, False)]
+    corrected, plain = train_each(tmp_path, 2, runs, limit_val_batches=0)
+    added = corrected[0]["num_bytes"] - plain[0]["num_bytes"]
+    num_trainable = 5000 * 15 + 15 + 15 + 1
+    assert added == pytest.approx(2 * num_trainable * 132 / 256, rel=5e-3)  # in two rounds
 
 
 @pytest.mark.ranks
@@ -225,24 +220,6 @@ def test_corrections_start_from_zero_without_their_state(tmp_path):
     assert torch.equal(through, resumed)
     assert 0 < (switched_on - through).abs().max() < 0.1
     assert all(torch.equal(*pair) for pair in on_ranks(tmp_path, 3, on_three))
-
-
-@pytest.mark.ranks
-def test_sparse_gradients_are_rejected(tmp_path):
-    class Sparse(Quadratic):
-        def training_step(self, batch, batch_idx):
-            weight = self.net.weight
-            weight.grad = torch.ones_like(weight).to_sparse()
-            return torch.zeros((), requires_grad=True)
-
-        def optimizer_zero_grad(self, *_):
-            pass
-
-    def work(rank):
-        with pytest.raises(ValueError, match="dense with drift correction"):
-            fit(tmp_path, rank, 2, LOCAL, Sparse, limit_val_batches=0)
-
-    on_ranks(tmp_path, 2, work)
 
 
 @pytest.mark.parametrize("strategy", [LOCAL, GOSSIP])
@@ -289,8 +266,18 @@ def test_manual_clipping_follows_the_correction_as_the_trainers_does(tmp_path, a
         assert manual["final"].tolist() == pytest.approx([3, -3], abs=0.01)
 
 
+class Sparse(Quadratic):
+    def training_step(self, batch, batch_idx):
+        weight = self.net.weight
+        weight.grad = torch.ones_like(weight).to_sparse()
+        return torch.zeros((), requires_grad=True)
+
+    def optimizer_zero_grad(self, *_):
+        pass
+
+
 @pytest.mark.ranks
-def test_other_edits_before_the_correction_warn_once(tmp_path):
+def test_other_edits_warn_once_and_sparse_gradients_are_rejected(tmp_path):
     def count(rank, how):
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
@@ -298,6 +285,9 @@ def test_other_edits_before_the_correction_warn_once(tmp_path):
         return sum("cancels the correction" in str(each.message) for each in caught)
 
     def work(rank):
-        return [count(rank, how) for how in ("torch", "on_after_backward", "never")]
+        counts = [count(rank, how) for how in ("torch", "on_after_backward", "never")]
+        with pytest.raises(ValueError, match="dense with drift correction"):
+            fit(tmp_path, rank, 2, LOCAL, Sparse, limit_val_batches=0)
+        return counts
 
     assert on_ranks(tmp_path, 2, work) == [[1, 1, 0], [0, 0, 0]]

@@ -108,11 +108,11 @@ variants:
   OverlapLocalSGDStrategy:
     - {period: 3, outer_optimizer: adam, fragments: 2, eval_model: anchor}
     - {period: 3, outer_optimizer: average, fragments: 2, eval_model: anchor, trainer: *half}
-    - {period: 3, outer_optimizer: nesterov, compression: int8}
+    - {period: 3, outer_optimizer: nesterov, compression: int8, drift_correction: true}
     - {compression: int1, trainer: *matched, config: *adam}
     - {period: 3, outer_optimizer: delayed_average, compression: int4, ranks_per_replica: 2, trainer: *replicas}
     - {period: 3, outer_optimizer: average, ranks_per_replica: 2, trainer: {<<: [*replicas, *matched]}, config: *adam}
-    - {period: 3, outer_optimizer: nesterov, ranks_per_replica: 2, trainer: *replicas, config: {model: {class_path: support.devices.training.ShardedClassifier, init_args: {hidden_sizes: [8]}}}}
+    - {period: 3, outer_optimizer: nesterov, drift_correction: true, ranks_per_replica: 2, trainer: *replicas, config: {model: {class_path: support.devices.training.ShardedClassifier, init_args: {hidden_sizes: [8]}}}}
   GossipPGAStrategy:
     - {topology: ring, order: overlap, wire_dtype: bfloat16, trainer: {devices: 3}}
     - {adaptive: true, period: 2, trainer: *matched, config: *adam}

@@ -48,6 +48,7 @@ def _device_module() -> SimpleNamespace:
         "set_device": None,
         "memory_reserved": 0,
         "memory_allocated": 0,
+        "max_memory_allocated": 0,
         "mem_get_info": (2**34, 2**34),
         "get_amp_supported_dtype": [torch.float16, torch.bfloat16],
     }

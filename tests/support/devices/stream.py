@@ -66,11 +66,15 @@ class Stream:
         pending: Functions that try to finish an operation, and return whether they could, or the error of a failed one.
         downloads: Non-blocking copies to the CPU, which become visible at the next synchronization.
         seconds: The device's clock, which only collectives and tests advance.
+        num_marks: Events that have been recorded.
+        num_awaited: How many of them the host knows to have passed.
     """
 
     pending: deque = field(default_factory=deque)
     downloads: list = field(default_factory=list)
     seconds: float = 0.0
+    num_marks: int = 0
+    num_awaited: int = 0
 
     def enqueue(self, action) -> None:
         """Call a function once the device has come this far."""
@@ -105,6 +109,7 @@ class Stream:
         count_synchronization()
         self.drain()
         self.deliver()
+        self.num_awaited = self.num_marks
 
 
 stream = Stream()
@@ -135,22 +140,30 @@ class Stream:
 
 
 class Event:
-    """A mark in the queue. Polling one counts as a synchronization, unless it only serves for timing."""
+    """A mark in the queue.
+
+    Polling one counts as a synchronization, unless it only serves for timing, or the host has waited for a later place.
+    """
 
     def __init__(self, enable_timing=False):
         self.seconds, self.is_counted = None, enable_timing
+        self.is_timing = enable_timing
 
     def record(self, *_):
         self.seconds = None
+        stream.num_marks += 1
+        self.number = stream.num_marks
         stream.enqueue(lambda: setattr(self, "seconds", stream.seconds))
 
     def query(self):
-        if not self.is_counted:
+        if not self.is_counted and self.number > stream.num_awaited:
             self.is_counted = True
             count_synchronization()
         stream.advance()
         if self.seconds is not None:
             stream.deliver()
+            if not self.is_timing:
+                stream.num_awaited = max(stream.num_awaited, self.number)
         return self.seconds is not None
 
     def synchronize(self):
