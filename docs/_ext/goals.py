@@ -153,17 +153,18 @@ def _network(folder: Path, results: Results) -> Iterator[Goal]:
     plain, corrected = "MLP; int2, compensated", "MLP; int2, compensated, drift correction"
     yield Goal(
         "The same, if ranks hold different classes (skewed data)",
-        "[`drift_correction=True`](methods/local_sgd.md#skewed-data) as well",
+        "The same, which [corrects the drift](methods/local_sgd.md#skewed-data) by itself",
         f"{1 / skewed_data.ratio(results, corrected, 'bytes_per_step'):.0f}× fewer bytes than DDP",
         f"Loss [{percent(skewed_data.ratio(results, corrected))}](evidence.md#skewed-data) against DDP's on an "
-        f"MLP, and {percent(skewed_data.ratio(results, plain))} without the correction, but far more on "
-        "a GRU; 8 bytes of memory per parameter",
+        f"MLP with the correction from the start, and {percent(skewed_data.ratio(results, plain))} without it, "
+        "but far more on a GRU; 8 bytes of memory per parameter",
     )
     yield Goal(
         "The same, uncompressed, for an MLP",
         "[`LocalSGDStrategy`](methods/local_sgd.md), at its defaults",
         f"{fewer('Local SGD')}, on four ranks",
-        f"{loses('Local SGD')} points of accuracy; {loses('Local SGD, skewed')} on skewed data",
+        f"{loses('Local SGD')} points of accuracy; "
+        f"{loses('Local SGD, skewed')} on skewed data without the correction",
     )
 
 

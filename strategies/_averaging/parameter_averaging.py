@@ -7,7 +7,7 @@ import sys
 from abc import ABC
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
 from torch import Tensor
@@ -48,7 +48,11 @@ from lightning_sgd.strategies._checkpoints import contents
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import short_hash
 from lightning_sgd.strategies._comm.finite_means import FiniteCounterparts
-from lightning_sgd.strategies._comm.replica_groups import Counterparts, ReplicaGroup
+from lightning_sgd.strategies._comm.replica_groups import (
+    Counterparts,
+    ReplicaGroup,
+    side_connection,
+)
 from lightning_sgd.strategies._core.step import Phase
 from lightning_sgd.strategies._core.unwrapped import InitialWeights, StartMethod, UnwrappedStrategy
 from lightning_sgd.strategies._guards.optimizer_checks import MasterWeightCheck, SharedUpdateCheck
@@ -613,6 +617,14 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     def _make_drift_control(self) -> DriftControl | None:
         if not self.drift_correction or self._peers is None:
             return None
+        assert self.exchange is not None
+        make_peers = partial(
+            side_connection,
+            self.exchange,
+            is_sharded=self._layout.is_sharded,
+            in_background=self.in_background and self._rounds.are_delayed,
+            device=self.root_device,
+        )
         return DriftControl(
             self._phases,
             self._trainer,
@@ -620,26 +632,10 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             is_forced=self.drift_correction is True,
             is_delayed=self._rounds.are_delayed,
             has_outer=self.make_outer is not None,
-            make_peers=self._connect_corrections,
+            make_peers=make_peers,
             can_drift=self._can_drift,
             announce=partial(self._report_now, self._trainer),
         )
-
-    def _connect_corrections(self) -> Counterparts:
-        """Give the corrections groups of their own, so that a run without them exchanges its weights as it would."""
-        exchange = self.exchange
-        assert exchange is not None
-        if exchange.side is None:
-            side = Counterparts(
-                self._timeout,
-                group=exchange.peers.world,
-                inside=self._layout.inside,
-                is_sharded=self._layout.is_sharded,
-                in_background=self.in_background and self._rounds.are_delayed,
-                device=self.root_device,
-            )
-            exchange.add_side(side)
-        return cast("Counterparts", exchange.side)
 
     def _can_drift(self, replica: OptimizerParameters) -> bool:
         """Tell whether skew matters: the mean of single steps that are linear in the gradient is DDP's step."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import torch
 import torch.distributed as dist
@@ -309,6 +309,26 @@ class Counterparts(Collectives):
     def _from_wire(self, wire: Tensor, buffer: Tensor, purpose: Purpose, step: int) -> None:
         if wire is not buffer:
             self.slices.put(wire[HEADER:], buffer, purpose, step)
+
+
+def side_connection(
+    exchange: Collectives, *, is_sharded: bool, in_background: bool, device: torch.device
+) -> Counterparts:
+    """Connect the replicas a second time, or return that connection; a collective.
+
+    An exchange that begins in the middle of a run needs no order with the rounds then, and costs nothing before.
+    """
+    if exchange.side is None:
+        side = Counterparts(
+            exchange.timeout,
+            group=exchange.peers.world,
+            inside=cast("ReplicaGroup | None", exchange.inside),
+            is_sharded=is_sharded,
+            in_background=in_background,
+            device=device,
+        )
+        exchange.add_side(side)
+    return cast("Counterparts", exchange.side)
 
 
 def _gather_places(group: dist.ProcessGroup, purpose: Purpose, step: int) -> Tensor:

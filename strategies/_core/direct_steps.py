@@ -136,7 +136,7 @@ class DirectSteps:
             f"called through Lightning, since this {type(self._method).__name__} needs the gradient before the update",
             Words(f"a direct step of {stepped}"),
             "Call `step` of what `self.optimizers()` returns; for SAM, configure its base optimizer. Or use "
-            "LocalSGDStrategy without `warmup_steps`, `drift_correction` and `ranks_per_replica`.",
+            "LocalSGDStrategy without `warmup_steps`, `drift_correction=True` and `ranks_per_replica`.",
         )
         if self._method.compensates():
             self._warn(without_compensation(stepped))
