@@ -151,7 +151,6 @@ class SkewTest:
 
     Attributes:
         cosine: That of the last two windows.
-        is_skewed: Whether the cosines so far show that the replicas hold different data.
         is_equal: Whether all replicas had the same gradients in the last window.
     """
 
@@ -160,13 +159,17 @@ class SkewTest:
         self._size = size
         self._num_replicas = num_replicas
         self.cosine = 0.0
-        self.is_skewed = False
         self.is_equal = False
         self._num_cosines = 0
         self._evidence = 0.0
         # Of the last window: this rank's deviation, and the squared norm of those of all ranks.
         self._deviation = torch.zeros(WIDTH, dtype=torch.float64, device="cpu")
         self._deviation_sq = 0.0
+
+    @property
+    def is_skewed(self) -> bool:
+        """Whether the cosines so far show that the replicas hold different data."""
+        return self._evidence > math.log(max(self._num_cosines, 1) / FALSE_ALARMS)
 
     def terms(self, sketches: Tensor) -> list[float]:
         """Return what this rank adds to the sums of a window, given the :func:`sketch` of its steps."""
@@ -199,11 +202,12 @@ class SkewTest:
         # The log-likelihood ratio of two Gaussians with the variance 1/k, whose means lie at 0 and 2 `MIN_COSINE`.
         ratio = 2 * MIN_COSINE * min(num_dimensions, MAX_DIMENSIONS) * (cosine - MIN_COSINE)
         self._evidence = max(self._evidence + ratio, 0.0)
-        self.is_skewed = self._evidence > math.log(self._num_cosines / FALSE_ALARMS)
 
     def state_dict(self) -> dict[str, Any]:
         """Return what the next windows depend on."""
         return {
+            "cosine": self.cosine,
+            "is_equal": self.is_equal,
             "num_cosines": self._num_cosines,
             "evidence": self._evidence,
             "deviation": self._deviation,
@@ -212,6 +216,8 @@ class SkewTest:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore :meth:`state_dict`."""
+        self.cosine = state["cosine"]
+        self.is_equal = state["is_equal"]
         self._num_cosines = state["num_cosines"]
         self._evidence = state["evidence"]
         self._deviation = state["deviation"].to("cpu", copy=True)

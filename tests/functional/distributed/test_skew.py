@@ -70,6 +70,15 @@ def test_one_cosine_decides_nothing_on_any_number_of_replicas():
     assert first_alarm(make_tests(64), [window] * 3) == 2
 
 
+def test_an_earlier_state_takes_the_verdict_back():
+    window = np.random.default_rng(0).normal(size=(4, NUM_STEPS, WIDTH))
+    tests = make_tests(4)
+    before = tests[0].state_dict()
+    assert first_alarm(tests, [window] * 3) == 2
+    tests[0].load_state_dict(before)
+    assert not tests[0].is_skewed
+
+
 @pytest.mark.parametrize(
     ("scale", "difference", "is_equal"),
     [(1, 0, True), (1, 1e-7, True), (1, 1e-3, False), (0, 0, False)],
