@@ -58,7 +58,8 @@ from lightning_sgd.strategies._weights.parameters import OptimizerParameters, cl
 
 NUM_RANKS = 4
 PROCESSES: dict[str, Any] = {"start_method": START_METHOD, "timeout": timedelta(seconds=60)}
-OURS: dict[str, Any] = {**PROCESSES, "sigterm_every_n_batches": 0}
+# The methods of the papers do not correct the drift on non-IID data.
+OURS: dict[str, Any] = {**PROCESSES, "sigterm_every_n_batches": 0, "drift_correction": False}
 
 
 class Control(ParameterAveragingStrategy):
