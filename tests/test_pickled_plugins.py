@@ -71,8 +71,9 @@ def test_a_plugin_that_a_release_has_pickled_works(case, tmp_path, is_full_matri
     today = build(case)
     attributes = {"new": attributes_by_class(today)}
     settings = {k: x for k, x in vars(today).items() if type(x) in (bool, int, float, str)}
-    # Releases without these attributes did not compensate.
-    settings |= {k: False for k in ("lr_compensation", "_measures_anchor") if k in settings}
+    # Releases without these attributes neither compensated nor corrected.
+    absent = "lr_compensation", "_measures_anchor", "drift_correction"
+    settings |= {k: False for k in absent if k in settings}
     expected = {"new": outcome(case, today, tmp_path)}
     attributes["used"] = (
         attributes["new"] if case in ONLY_IN_MAIN_PROCESS else attributes_by_class(today)
