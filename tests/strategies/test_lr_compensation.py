@@ -330,7 +330,8 @@ class SignsAndFlicker(Signs):
 def run_signs(folder, num_ranks, strategy, module, num_steps=50, period=1):
     """Return the last factor, and on rank 0 the stored start and end messages."""
     settings = {"max_epochs": 1, "limit_val_batches": 0, "log_every_n_steps": 10}
-    strategy = strategy(period=period, optimizer_state="keep", timeout=HANG_TIMEOUT)
+    plain = {"optimizer_state": "keep", "drift_correction": False}  # the ranks may agree entirely
+    strategy = strategy(period=period, timeout=HANG_TIMEOUT, **plain)
     logger = CSVLogger(folder)
     run = trainer(folder, devices=num_ranks, strategy=strategy, logger=logger, **settings)
     run.fit(module, range(num_steps))
