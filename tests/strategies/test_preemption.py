@@ -241,10 +241,6 @@ def weights_without_signals(make, folder):
     return [each.result for each in run_as_torchrun(train(make, folder, {}), 2, folder)]
 
 
-def background_threads():
-    return [x for x in threading.enumerate() if x.name.endswith("(_run)")]
-
-
 class Behind(Callback):
     """Holds rank 1 after each round until rank 0 has begun the step of the next; notes the steps that communicate."""
 
@@ -260,12 +256,11 @@ class Behind(Callback):
             wait_until(file.exists)
 
     def on_train_batch_end(self, trainer, *_):
-        is_round = (
-            trainer.global_step % self.period == 0 and trainer.global_step < trainer.max_steps
-        )
+        # The sums that a round has sent in a thread belong to its step. The last ones are left to the end.
+        step = trainer.global_step
+        is_round = step % self.period == 0 and step < trainer.max_steps
         if is_round and not trainer.strategy.in_background:
-            for thread in background_threads():  # the sums that a round has sent belong to its step
-                thread.join()
+            trainer.strategy._drift.wait()
         # gloo counts the collectives and messages of a group.
         count = sum(group._get_sequence_number_for_group() for group in _world.pg_map)
         self.communicating += [trainer.global_step] * (count > self.count)
@@ -289,7 +284,7 @@ def test_with_all_defaults_a_step_between_rounds_waits_for_no_rank(tmp_path, str
             **settings,
         )
         run.fit(Regression(torch.optim.AdamW), DataLoader(Stream(100, 100)))
-        return behind.communicating, background_threads()
+        return behind.communicating, [x for x in threading.enumerate() if x.name.endswith("(_run)")]
 
     for outcome in run_as_torchrun(work, 2, tmp_path):
         assert outcome.error == ""
