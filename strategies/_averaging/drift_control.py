@@ -66,7 +66,7 @@ class DriftControl:
     """The corrections of a rank, and the measurements that turn them on. All ranks call its methods together.
 
     Args:
-        step: Of the strategy, whose replicas and collectives these are.
+        step: Runs the phases in which the user's clipping is deferred.
         is_forced: Whether to correct from the start, instead of measuring.
         is_delayed: Whether a correction is used one round after its exchange has started.
         has_outer: Whether an outer optimizer takes the place of the average.
@@ -80,6 +80,8 @@ class DriftControl:
 
     def __init__(
         self,
+        replicas: Sequence[OptimizerParameters],
+        exchange: Collectives,
         step: Step,
         trainer: Trainer,
         *,
@@ -91,11 +93,10 @@ class DriftControl:
         can_drift: Callable[[OptimizerParameters], bool],
         announce: Callable[[Finding], None],
     ) -> None:
-        assert step.method.exchange is not None
         self._step = step
         self._trainer = trainer
-        self._exchange: Collectives = step.method.exchange
-        self._replicas: Sequence[OptimizerParameters] = step.method.replicas
+        self._exchange = exchange
+        self._replicas = replicas
         self._warmup_steps = warmup_steps
         self._is_forced = is_forced
         self._is_delayed = is_delayed
@@ -195,7 +196,7 @@ class DriftControl:
             correction.restart(reloaded)
 
     def findings(self) -> list[Finding]:
-        """Return what the measurements have found, also before this run was resumed."""
+        """Return what the measurements have found; verdicts also from before this run was resumed."""
         findings = [self._finding(self._replicas[index]) for index in self._verdicts]
         return findings if self._equal_at is None else [*findings, same_data(self._equal_at)]
 

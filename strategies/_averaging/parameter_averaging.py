@@ -626,6 +626,8 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             device=self.root_device,
         )
         return DriftControl(
+            self.replicas,
+            self.exchange,
             self._phases,
             self._trainer,
             warmup_steps=self.warmup_steps,
