@@ -24,7 +24,7 @@ methods:
     overrides: &compensated
       trainer.strategy:
         class_path: LocalSGDStrategy
-        init_args: {period: 4, compression: int2, lr_compensation: true, drift_correction: false, start_method: fork}
+        init_args: {period: 4, compression: int2, lr_compensation: true, start_method: fork}
   MLP; int2:
     like: MLP; int2, compensated
     control: MLP; DDP
