@@ -142,9 +142,8 @@ class CriticalBatchSizeMonitor(StepMonitor):
     _recorder: NoiseRecorder | Collected
     _rule: _Rule = None
     _has_gradient = False  # whether the last measurement was zero although `grad` was not
-    _same_data_at: int | None = (
-        None  # the step of the last measurement, if its ranks did not differ
-    )
+    # The step of the last measurement, if its ranks did not differ.
+    _same_data_at: int | None = None
 
     def __init__(
         self,

@@ -15,6 +15,7 @@ from torch import Tensor
 from lightning_sgd._inputs.validation import Words, expect, warn_at_user_line
 from lightning_sgd.functional.distributed.drift_correction import (
     correct_,
+    mean_gradient_,
     mean_of_parts,
     new_correction,
     pack_gradient,
@@ -65,7 +66,8 @@ class DriftCorrection:
         self._reset()
 
     def _reset(self) -> None:
-        self._corrections, self._totals = FlatBuffers([]), FlatBuffers([])
+        self._corrections = FlatBuffers([])
+        self._totals = FlatBuffers([])
         self._num_summed = torch.zeros(())  # steps of this round with finite gradients
         self._used: set[Tensor] = set()  # in this round, by this replica
         self._active: set[Tensor] = set()  # used in the last round, by any replica
@@ -138,9 +140,8 @@ class DriftCorrection:
         """Pack this rank's slice of each buffer, and begin new totals."""
         packed = []
         for total, correction in zip(self._totals.buffers, self._corrections.buffers, strict=True):
-            count = self._num_summed.to(total.device)
-            total.addcmul_(correction, count, value=-1).div_(count.clamp(min=1))
-            mine = self.peers.slices.wire(total)[HEADER:]
+            mean = mean_gradient_(total, correction, self._num_summed.to(total.device))
+            mine = self.peers.slices.wire(mean)[HEADER:]
             packed.append(pack_gradient(mine, self.peers.num_ranks))
             total.zero_()
         self._num_summed = torch.zeros(())
@@ -191,7 +192,8 @@ class DriftCorrection:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state. Ranks of an unsharded replica have equal buffers, and each stores one slice."""
-        buffers, params = [*self._corrections.buffers, *self._totals.buffers], self.replica.tensors
+        buffers = [*self._corrections.buffers, *self._totals.buffers]
+        params = self.replica.tensors
         return {
             "slices": [self.peers.slices.wire(buffer) for buffer in buffers],
             "num_summed": self._num_summed,
@@ -211,9 +213,8 @@ class DriftCorrection:
         for buffer, saved in zip(buffers, state["slices"], strict=True):
             self.peers.slices.put(saved[HEADER:], buffer, Purpose.STATE, self.replica.num_steps)
         self._num_summed = state["num_summed"]
-        self._used, self._active = (
-            {self.replica.tensors[index] for index in state[key]} for key in ("used", "active")
-        )
+        self._used = {self.replica.tensors[index] for index in state["used"]}
+        self._active = {self.replica.tensors[index] for index in state["active"]}
         if self._is_delayed and (arrived := state.get("arrived")) is not None:
             self._arrived = _Exchanged(**arrived)
 
@@ -247,7 +248,8 @@ class UserClipping:
         self._step = step
         self._corrected = corrected
         self._warmup_steps = warmup_steps
-        self._plugin, self._warns = trainer.precision_plugin, trainer.is_global_zero
+        self._plugin = trainer.precision_plugin
+        self._warns = trainer.is_global_zero
         # By replica, from a backward pass to the step.
         self._versions: dict[OptimizerParameters, dict[Tensor, Version]] = {}
         self._deferred: dict[OptimizerParameters, partial[None]] = {}

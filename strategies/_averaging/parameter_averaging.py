@@ -35,7 +35,7 @@ from lightning_sgd.functional.distributed.quantization import Compression
 from lightning_sgd.functional.distributed.traffic import PeakBytes
 from lightning_sgd.strategies._averaging.choices import Auto, SavedRun, saved_run
 from lightning_sgd.strategies._averaging.compensation import RAISE_IT, ScaledStep
-from lightning_sgd.strategies._averaging.drift_control import DriftControl
+from lightning_sgd.strategies._averaging.drift_control import NUM_KEPT_COPIES, DriftControl
 from lightning_sgd.strategies._averaging.gradient_means import average_gradients, average_inside
 from lightning_sgd.strategies._averaging.mean_model import (
     BufferPolicy,
@@ -694,7 +694,8 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
 
     @property
     def _saved_copies(self) -> tuple[int, int]:
-        return self.num_replicas, 2 * self.num_replicas * (self.drift_correction is True)
+        num_vectors = NUM_KEPT_COPIES if self.drift_correction is True else 0
+        return self.num_replicas, num_vectors * self.num_replicas
 
     def average_over_ranks(
         self, state: Mapping[str, Any], exchange: Collectives

@@ -68,6 +68,16 @@ def correct_(
     return norm.isfinite()
 
 
+def mean_gradient_(total: Tensor, correction: Tensor, count: Tensor) -> Tensor:
+    """Turn a total of :func:`correct_` over ``count`` steps into the mean of the uncorrected gradients, in place.
+
+    Example:
+        >>> mean_gradient_(torch.tensor([10.0]), torch.tensor([1.0]), torch.tensor(2.0))
+        tensor([4.])
+    """
+    return total.addcmul_(correction, count, value=-1).div_(count.clamp(min=1))
+
+
 def pack_gradient(mean_gradient: Tensor, num_workers: int) -> Tensor:
     """Encode a vector in int4, as bytes of shape (n, …): one part of whole blocks for each of n workers."""
     num_blocks = -(-len(mean_gradient) // (num_workers * BLOCK))
