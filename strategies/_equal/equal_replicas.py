@@ -19,7 +19,11 @@ from torch.optim import Optimizer
 from lightning_sgd._inputs.validation import expect_one_of
 from lightning_sgd._run.checks import check_data_loader
 from lightning_sgd.functional.distributed.flat_buffers import real
-from lightning_sgd.functional.robust.robust_statistics import finite_median, most_frequent
+from lightning_sgd.functional.robust.robust_statistics import (
+    finite_median,
+    lower_median,
+    most_frequent,
+)
 from lightning_sgd.strategies._checkpoints import contents
 from lightning_sgd.strategies._checkpoints.saved_weights import SavedWeights
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
@@ -34,7 +38,7 @@ from lightning_sgd.strategies._weights.parameters import OptimizerParameters, cl
 BufferRule: TypeAlias = Literal["median", "mean", "rank0", "local"]
 
 RULES: Mapping[str, Callable[[Tensor], Tensor]] = {
-    "median": lambda x: finite_median(x).where(x.isfinite().any(0), x.nanmedian(0).values),
+    "median": lambda x: finite_median(x).where(x.isfinite().any(0), lower_median(x, 0)),
     "mean": lambda rows: rows.mean(dim=0),
     "rank0": lambda rows: rows[0],
 }

@@ -1,6 +1,7 @@
 """Tests on an accelerator. See ``support/devices``."""
 
 import pytest
+import torch
 from support import devices
 from support.devices import stream
 from support.optimizer_fixtures import make, pytest_generate_tests
@@ -34,4 +35,5 @@ def device():
     """Real CUDA or MPS where present, else the simulation, none of whose rules may be broken, even in a ``try``."""
     stream.violations.clear()
     yield devices.DEVICE
+    torch.use_deterministic_algorithms(False)  # a Trainer leaves it on
     assert not stream.violations

@@ -1,4 +1,4 @@
-"""Every plug-in trains, saves, resumes and validates on the device, with the CPU's results."""
+"""Every plug-in trains, saves, resumes and validates on the device, in deterministic mode, with the CPU's results."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 import torch
-from support.devices import IS_SIMULATED
+from support.devices import IS_SIMULATED, KIND
 from support.devices.cases import case_of, catalogue, of, param, plain, variants
 from support.devices.training import result_of, train
 
@@ -32,6 +32,8 @@ CONTROLS = [
 
 
 def whole_and_resumed(case, folder):
+    # Real MPS has its own list of operators that this mode rejects.
+    case = case | {"trainer": case["trainer"] | {"deterministic": IS_SIMULATED or KIND == "cuda"}}
     return train(case, folder, True), train(case, folder, True, resume=True)
 
 

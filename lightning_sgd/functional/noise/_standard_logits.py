@@ -14,6 +14,7 @@ from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd._tensors.model_calls import logits_of
 from lightning_sgd.functional.classification import class_logits
 from lightning_sgd.functional.precision import accumulation_dtype
+from lightning_sgd.functional.robust.robust_statistics import lower_median
 
 MARGIN = 4.0
 """Distance from the largest logit to the median one, for a typical clean input, after standardization."""
@@ -103,7 +104,7 @@ class StandardLogits:
         counts = self.predicted.bincount(minlength=logits.shape[1])
         self.is_taken = (counts > 0).to(logits.device)
         taken = logits[:, self.is_taken]
-        medians = taken.median(1, keepdim=True).values
+        medians = lower_median(taken, 1)[:, None]
         self._scale = float((taken.amax(1, True) - medians).median()) / MARGIN
         # Good-Turing: the fraction of inputs that are alone in their class estimates the mass of the missing classes.
         # If it is large, an output that is in the upper half for some input counts as one of them.

@@ -12,12 +12,23 @@ from lightning_sgd.functional.robust import robust_statistics
 from lightning_sgd.functional.robust.robust_statistics import (
     finite_median,
     is_majority,
+    lower_median,
     majority,
     most_frequent,
     worker_momentum,
 )
 
 NUMBERS = st.floats(-1e6, 1e6) | st.sampled_from([float("nan"), float("inf"), -float("inf")])
+
+
+@given(st.lists(st.lists(NUMBERS, min_size=3, max_size=3), min_size=1, max_size=6))
+def test_the_lower_median_is_torchs_nanmedian(rows):
+    values = torch.tensor(rows, dtype=torch.float64)
+    for dim in (0, 1):
+        expected = values.nanmedian(dim).values
+        torch.testing.assert_close(
+            lower_median(values, dim), expected, rtol=0, atol=0, equal_nan=True
+        )
 
 
 @given(st.lists(st.lists(NUMBERS, min_size=3, max_size=3), min_size=1, max_size=6))

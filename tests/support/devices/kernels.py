@@ -18,6 +18,7 @@ import yaml
 from torch import Tensor
 from torch._prims_common import is_non_overlapping_and_dense_or_false as is_dense
 
+from support.devices import determinism
 from support.devices.stream import reject, stream
 
 NAME = "sim"
@@ -132,6 +133,8 @@ def _check(about, name: str, given: dict) -> None:
     if about.is_missing:
         reject(f"{rules.kind} has no kernel for {name}", NotImplementedError)
     _check_devices(about, name, given)
+    if determinism.is_rejected(name, given):  # as MPS too, where most variants of a plug-in run
+        reject(f"{name} does not have a deterministic implementation")
     if about.needs_floats and not (given["self"].is_floating_point() or given["self"].is_complex()):
         reject(f"CUDA has no {name} of integers")
     if name.startswith(("_fused_sgd", "_fused_adam")) and not _are_alike(given):
