@@ -80,6 +80,7 @@ from lightning_sgd.strategies._weights.parameters import OptimizerParameters, St
 from lightning_sgd.strategies.byzantine.byzantine import ByzantineStrategy
 from lightning_sgd.strategies.byzantine.dropped_gradients import DroppedGradients
 from lightning_sgd.strategies.byzantine.fault_log import FaultLog
+from lightning_sgd.strategies.byzantine.rule_choice import RuleChoice
 
 Default: TypeAlias = Callable[[Any], object] | bool | float | str | None
 """A constant, or a function of the unpickled object. The rows above it have been applied."""
@@ -219,6 +220,8 @@ DEFAULTS: dict[type, dict[str, Default]] = {
     ByzantineStrategy: {
         "faults": lambda old: FaultLog(old.rule.num_byzantine, old.momenta.beta),
         "_drop_warnings": lambda old: DroppedGradients(old.faults),
+        "_arguments": lambda old: RuleChoice(old.rule, None),
+        "_choice": attrgetter("_arguments"),
     },
     CommonModel: {"blends": lambda old: BlendCheck(vars(old)["_named_buffers"])},
     DroppedGradients: {

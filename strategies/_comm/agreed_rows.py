@@ -213,6 +213,11 @@ class AgreedRows(AllToAll):
         super().abort(report)
 
 
+def can_agree(num_ranks: int, num_liars: int) -> bool:
+    """Tell whether :func:`check_agreement` accepts these numbers."""
+    return 3 * num_liars < num_ranks and count_paths(num_ranks, num_liars) <= MAX_DIGESTS
+
+
 def check_agreement(num_ranks: int, num_liars: int) -> None:
     """Raise if agreement among so many ranks is impossible, or needs more than ``MAX_DIGESTS`` digests."""
     f, n = num_liars, num_ranks

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import math
 import socket
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import asdict, replace
 from datetime import timedelta
@@ -14,9 +14,11 @@ from typing import Any, ClassVar, Literal, TypeAlias
 
 import torch.distributed as dist
 from torch import Tensor
+from torch.optim import Optimizer
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import (
+    Words,
     expect,
     expect_one_of,
     expect_whole,
@@ -26,9 +28,10 @@ from lightning_sgd._inputs.validation import (
 from lightning_sgd._run._message import detail
 from lightning_sgd._run.finding import Finding
 from lightning_sgd._system.terminal import printable
-from lightning_sgd.aggregation import Aggregator, Attack, Mimic, get_aggregator
+from lightning_sgd.aggregation import Aggregator, Attack, Mimic
 from lightning_sgd.functional.distributed.flat_buffers import carry_over, spans
-from lightning_sgd.strategies._comm.agreed_rows import AgreedRows, check_agreement
+from lightning_sgd.functional.distributed.flat_gradients import are_finite
+from lightning_sgd.strategies._comm.agreed_rows import AgreedRows, can_agree, check_agreement
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Purpose
 from lightning_sgd.strategies._core.unwrapped import InitialWeights, StartMethod
@@ -50,6 +53,7 @@ from lightning_sgd.strategies.byzantine.bucket_scatter import (
 from lightning_sgd.strategies.byzantine.dropped_gradients import DroppedGradients
 from lightning_sgd.strategies.byzantine.fault_log import Evidence, FaultLog
 from lightning_sgd.strategies.byzantine.robust_reduce import RobustReduce
+from lightning_sgd.strategies.byzantine.rule_choice import RuleChoice, tolerated_faults
 from lightning_sgd.strategies.byzantine.shard_audit import ShardAudit
 from lightning_sgd.strategies.byzantine.sharded_rule import (
     MixingPlan,
@@ -72,8 +76,9 @@ class ByzantineStrategy(GradientAggregationStrategy):
 
     A faulty worker may send anything: gradients from poisoned or mislabelled data or from faulty hardware, NaN,
     infinity, flipped bits, or adversarial vectors. Up to ``num_byzantine`` workers may be faulty in each step, and they
-    may change between steps. The paper's theorem requires strictly fewer than a quarter, so a quarter or more warns.
-    Its probability bound needs thousands of workers; for a few ranks the evidence is empirical.
+    may change between steps. By default that is one from three workers on, and otherwise as many as stay below a
+    quarter, which the paper's theorem requires. Its probability bound needs thousands of workers; for a few ranks the
+    evidence is empirical. A single worker skips the steps in which its gradient is not finite.
 
     ``sharded``: rank i receives the i-th shard of every rank's gradient; norms and inner products are summed over the
     ranks; all ranks derive the same weights from them; rank i combines its shard and sends it to all. All replicas stay
@@ -103,9 +108,9 @@ class ByzantineStrategy(GradientAggregationStrategy):
 
     Args:
         aggregator: Aggregation rule: a name such as ``filter``, ``nnm+trmean`` or ``krum``, or an aggregator
-            object.
-        num_byzantine: Number of workers that may be faulty in a step [f], fewer than half. Null uses the aggregator
-            object's value, or 0.
+            object. ``auto`` is centered clipping from the medoid, or the mean if no fault is tolerated.
+        num_byzantine: Number of workers that may be faulty in a step [f], fewer than half. ``auto`` follows the
+            number of gradients in each step, and null is 0; both leave the value of an aggregator object.
         worker_momentum: Each worker sends :math:`m \leftarrow \beta m + (1 - \beta) g` instead of its gradient g [β];
             0.9 defeats attacks that persist over steps, with SGD without momentum.
         workers: What counts as a worker: each ``rank``, each ``micro_batch`` of ``accumulate_grad_batches`` (single
@@ -162,8 +167,8 @@ class ByzantineStrategy(GradientAggregationStrategy):
 
     def __init__(
         self,
-        aggregator: str | Aggregator = "filter",
-        num_byzantine: int | None = None,
+        aggregator: str | Aggregator = "auto",
+        num_byzantine: int | Literal["auto"] | None = "auto",
         worker_momentum: float = 0.0,
         workers: Workers = "rank",
         nonfinite: Nonfinite = "drop",
@@ -193,9 +198,8 @@ class ByzantineStrategy(GradientAggregationStrategy):
             ranks_per_replica=ranks_per_replica,
         )
         self._set_checkpoint_format(save_distributed_checkpoint)
-        if num_byzantine is None:
-            num_byzantine = aggregator.num_byzantine if isinstance(aggregator, Aggregator) else 0
-        self.rule = get_aggregator(aggregator, num_byzantine)
+        self._arguments = self._choice = RuleChoice(aggregator, num_byzantine)
+        self.rule = self._choice.make_rule(1)  # for its errors; `choose` knows the workers
         remedy = "Try 0.9, or 0 to disable it."
         expect(0 <= worker_momentum < 1, "worker_momentum", "in [0, 1)", worker_momentum, remedy)
         expect_one_of(nonfinite, Nonfinite, "nonfinite", "The default is 'drop'.")
@@ -281,6 +285,14 @@ class ByzantineStrategy(GradientAggregationStrategy):
 
     # Set-up.
 
+    def choose(self, checkpoint: Mapping[str, Any] | None) -> None:
+        """Choose the rule for this number of workers, or continue with that of a checkpoint."""
+        choice = self._arguments if checkpoint is None else self._arguments.continued(checkpoint)
+        if self.is_gathered:  # each further liar multiplies the digests by the number of ranks
+            choice = replace(choice, max_faults=1 if can_agree(self.world_size, 1) else 0)
+        self._choice = choice
+        self.rule = choice.make_rule(self.num_workers)
+
     def make_exchange(self) -> AllToAll:
         """Create the collectives."""
         if not self.is_gathered:
@@ -299,21 +311,37 @@ class ByzantineStrategy(GradientAggregationStrategy):
             else "micro-batches"
         )
         refuse_too_few(self.rule, self.num_workers, unit)
-        if 4 * self.rule.num_byzantine >= self.num_workers and self.is_global_zero:
+        if self._exceeds_theory and self.is_global_zero:
             warn_outside_intended_use(
                 f"{self.rule.num_byzantine} of {self.num_workers} workers may be faulty. The guarantees of the "
                 "spectral filter on heterogeneous data require strictly fewer than a quarter: use at least "
                 f"{4 * self.rule.num_byzantine + 1} workers."
             )
-        f, drops_more = self.rule.num_byzantine, self.nonfinite == "drop"
+        f = self.rule.num_byzantine
+        if isinstance(self.exchange, AgreedRows):  # which may be that of an earlier run
+            check_agreement(self.world_size, f)
+            self.exchange.num_liars = f
+        drops_more = self.nonfinite == "drop"
+        choice = self._choice if self._choice.follows_workers else None
         # A rule of its own for each optimizer, because rules keep a state from step to step.
-        self._sharded = [ShardedRule(copy.deepcopy(self.rule), drops_more) for _ in self.replicas]
+        self._sharded = [
+            ShardedRule(copy.deepcopy(self.rule), drops_more, choice=choice) for _ in self.replicas
+        ]
         self.momenta = WorkerMomentum(self.momenta.beta)
         self.faults = FaultLog(f, self.momenta.beta, self._gather_places(), self.has_scaler)
         self._drop_warnings = DroppedGradients(self.faults)
         self.simulated_attack = self._make_attack()
         peers = None if self.is_gathered or self.num_replicas == 1 else self._peers
         self.audit = None if peers is None else ShardAudit(peers)
+
+    @property
+    def _exceeds_theory(self) -> bool:
+        """Whether the user expects a quarter of the workers to be faulty, and not just what the default tolerates."""
+        f = self.rule.num_byzantine
+        is_default_rule = self._choice.aggregator == "auto" and f <= tolerated_faults(
+            self.num_workers
+        )
+        return 4 * f >= self.num_workers and not (self._choice.follows_workers or is_default_rule)
 
     def _gather_places(self) -> list[str]:
         """Name each replica with its host and device; this is a collective."""
@@ -373,7 +401,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
                 f"workers='rank', automatic optimization, and {3 * PIECE // 2} parameters per rank or more."
             )
         super().on_train_start()
-        if self.workers == "rank":
+        if self.workers == "rank" or self._choice.follows_workers:
             return
         batches, k = self._trainer.num_training_batches, self._accumulation
         # The last group of an epoch is smaller unless k divides the number of batches.
@@ -420,7 +448,9 @@ class ByzantineStrategy(GradientAggregationStrategy):
 
     @property
     def min_users(self) -> int:
-        """Number of workers that must have a gradient for a parameter, one more than may be faulty."""
+        """Number of workers that must have a gradient for a parameter, one more than the user expects to be faulty."""
+        if self._choice.follows_workers:  # a healthy run may use a branch on one rank only
+            return 1
         return min(self.rule.num_byzantine + 1, self.num_replicas)
 
     @property
@@ -448,6 +478,24 @@ class ByzantineStrategy(GradientAggregationStrategy):
         sharded.previous = moved(sharded.previous)
         if isinstance(attack := self.attack, Mimic):
             attack.mean, attack.direction = moved(attack.mean), moved(attack.direction)
+
+    def before_update(self, optimizer: Optimizer) -> None:
+        """Drop a gradient that no rule has seen, unless it is finite. A GradScaler skips that step itself."""
+        if self.needs_gradients or self.has_scaler:
+            return
+        params = [param for group in optimizer.param_groups for param in group["params"]]
+        if are_finite([param.grad for param in params if param.grad is not None]):
+            self._drop_warnings.note_step()
+            return
+        self._skip_lone_step(self._trainer.global_step)
+        for param in params:
+            param.grad = None
+
+    def _skip_lone_step(self, step: int) -> None:
+        remedy = "Check the batch, or set nonfinite='drop' to skip such steps."
+        got = Words("non-finite values")
+        expect(self.nonfinite == "drop", "gradients", f"finite in step {step}", got, remedy)
+        self._drop_warnings.note_lone_fault(step)
 
     def prepare(self, replica: GradientReplica, rows: Tensor) -> Tensor:
         """Return the momentum of each worker instead of its gradient, or what an attacker sends."""
@@ -485,12 +533,15 @@ class ByzantineStrategy(GradientAggregationStrategy):
         previous = sharded.part_of_previous(replica.gradients, index)
         curable = self.faults.may_overflow(len(columns))
         plan = sharded.decide(columns, absent, previous, self._sums, replica.num_steps, curable)
+        self.faults.num_byzantine = max(self.faults.num_byzantine, sharded.rule.num_byzantine)
         overflows = sharded.overflows(curable) if isinstance(plan, NoResult) else []
         if found := self.faults.note(sharded.report, replica.index, overflows):
             self._name_suspects(was_dropped=found <= {*sharded.report.dropped})
         if isinstance(plan, NoResult):
             if self.has_scaler and (overflows or not plan.faulty):
                 self._note_skip(sharded.report, overflows, replica.num_steps)
+            elif plan.faulty and len(columns) == 1:
+                self._skip_lone_step(replica.num_steps)
             else:
                 self._drop_warnings.note_no_result(plan, replica.num_steps, self._epoch_in_steps)
             return None
@@ -601,8 +652,9 @@ class ByzantineStrategy(GradientAggregationStrategy):
         self.momenta.load_state_dict(state["momenta"], self.root_device)
 
     def shared_state(self) -> dict[str, Any]:
-        """Return the state of the aggregation rules and of the simulated attack, and the faults so far."""
+        """Return the choice and state of the rules, that of the simulated attack, and the faults so far."""
         state: dict[str, Any] = {"rules": [sharded.state_dict() for sharded in self._sharded]}
+        state["rule_choice"] = self._choice.state_dict()
         state["faults"] = asdict(self.faults.evidence)
         return state if self.attack is None else {**state, "attack": self.attack.state_dict()}
 

@@ -17,12 +17,13 @@ class DroppedGradients:
     """Warns once of each finding, and ends a run that makes no progress."""
 
     def __init__(self, faults: FaultLog) -> None:
-        self._faults, self._num_byzantine, self._num_idle = faults, faults.num_byzantine, 0
+        self._faults = faults
+        self._num_idle = 0
         self._warned: set[str | int] = set()
 
     def name_suspects(self, *, was_dropped: bool = True) -> None:
         """Warn of the workers that have too many faults, and of a huge gradient that the rule does not expect."""
-        if not (was_dropped or self._num_byzantine):
+        if not (was_dropped or self._faults.num_byzantine):
             consequence = "With num_byzantine=0 it is not dropped. One bad batch can cause it."
             self._warn_once("kept", f"{self._faults.latest()[0].strip()} {consequence}")
         for unit in self._faults.suspects():
@@ -40,7 +41,7 @@ class DroppedGradients:
         """Warn of a step without a result; raise if too many workers are faulty, or after an epoch of such steps."""
         if why.faulty:
             raise ValueError(
-                f"Expected at most {self._num_byzantine} non-finite gradients, but after step {step} "
+                f"Expected at most {self._faults.num_byzantine} non-finite gradients, but after step {step} "
                 f"{why.reason}.{''.join(self._faults.latest()[:3])} Lower the learning rate or raise "
                 "`num_byzantine`. If a rank may be malicious, set exchange='gathered'."
             )
@@ -52,15 +53,33 @@ class DroppedGradients:
                 "the losses of these workers, or restart without them."
             )
 
+    def note_lone_fault(self, step: int) -> None:
+        """Warn that the only worker's gradient was dropped; raise if that happens in step after step."""
+        self._warn_once(
+            "lone",
+            f"The gradient of step {step} is not finite, so the step is skipped; one bad batch can cause it. Later "
+            "ones are skipped without a warning.",
+        )
+        self._num_idle += 1
+        if self._num_idle >= MIN_IDLE:
+            raise RuntimeError(
+                f"The gradient was not finite {self._num_idle} times in succession, up to step {step}. Check the "
+                "data and the weights, or lower the learning rate."
+            )
+
+    def note_step(self) -> None:
+        """Record that the run makes progress."""
+        self._num_idle = 0
+
     def note_result(self, report: StepReport) -> None:
         """Warn if more gradients were dropped than the rule tolerates."""
-        self._num_idle = 0
-        if len(report.dropped) > self._num_byzantine and not self._faults.evidence.incurable:
+        self.note_step()
+        if len(report.dropped) > self._faults.num_byzantine and not self._faults.evidence.incurable:
             first = self._faults.names(report.dropped, report.num_workers)[0]
             self._warn_once(
                 "dropped",
                 f"The gradients of workers {list(report.dropped)} are not finite and were dropped. That is more "
-                f"than num_byzantine={self._num_byzantine}, so the rule's guarantee no longer holds. "
+                f"than num_byzantine={self._faults.num_byzantine}, so the rule's guarantee no longer holds. "
                 f"This is step {report.step}, on {first}; one bad batch can cause it. "
                 "A value that is too large for the rule counts as not finite.",
             )

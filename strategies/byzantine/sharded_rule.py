@@ -30,6 +30,7 @@ from lightning_sgd.functional.robust.stacked_rows import (
 )
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Purpose
+from lightning_sgd.strategies.byzantine.rule_choice import RuleChoice
 
 
 @dataclass(frozen=True)
@@ -103,12 +104,15 @@ class ShardedRule:
 
     Args:
         drops_more: Whether rows that are not finite are dropped also if there are more than the rule expects.
+        choice: If given, it replaces the rule whenever the number of workers with a gradient changes.
     """
 
     rule: Aggregator
     drops_more: bool = True
     report: StepReport = field(default_factory=StepReport)
     previous: Tensor | None = None  # the last result, of all shards, for rules that start from it
+    choice: RuleChoice | None = None
+    _num_workers: int | None = None  # for which the choice has made the rule
 
     def decide(
         self,
@@ -127,17 +131,21 @@ class ShardedRule:
             previous: This rank's shard of the last result, for rules that start from it.
             exchange: Connects the ranks; ``None`` on one.
             step: Optimizer steps so far.
-            may_overflow: Workers of which only f may be non-finite, since a GradScaler has to see more.
+            may_overflow: Workers whose non-finite rows a lower loss scale may cure.
         """
         norms, gram = self._measure(columns, previous, exchange, step)
         lengths, norms = norms.sqrt().tolist(), self._limited(norms, columns.dtype)
         missing, faulty = _classify_rows(norms, absent)
+        self._follow_workers(len(norms) - len(missing))
         f = self.rule.num_byzantine
         report = StepReport(step, len(norms), None, tuple(faulty), tuple(missing), norms=lengths)
         self.report = replace(report, faulty=report.dropped, gram=gram if len(gram) else None)
         if len(faulty) + len(missing) == len(norms):
             return NoResult(faulty, "no worker has a finite gradient")
-        if len(self.overflows(may_overflow) if self.drops_more else faulty) > f:
+        # Unless the user expects faults, every overflow lowers the loss scale, as under DDP.
+        max_overflows = f if self.choice is None else 0
+        is_overflow = len(self.overflows(may_overflow)) > max_overflows
+        if is_overflow or (len(faulty) > f and not self.drops_more):
             return NoResult(faulty, f"workers {faulty} have gradients that are not finite")
         # The rule drops up to f rows that are not finite by itself; the others are dropped here.
         passed = [i for i in range(len(norms)) if i not in {*missing, *faulty[f:]}]
@@ -152,6 +160,14 @@ class ShardedRule:
         plan = self._plan([passed[index] for index in kept], left, gram)
         self._report(passed, missing, plan)
         return plan
+
+    def _follow_workers(self, num_workers: int) -> None:
+        if self.choice is None or num_workers == self._num_workers:
+            return
+        rule = self.choice.make_rule(num_workers)
+        rule.load_state_dict(self.rule.state_dict())
+        self.rule = rule
+        self._num_workers = num_workers
 
     def _limited(self, squared_norms: Tensor, dtype: torch.dtype) -> Tensor:
         """Let the rows count as infinite whose inner products could overflow, if the rule needs these."""

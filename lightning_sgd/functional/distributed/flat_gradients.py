@@ -180,6 +180,20 @@ class FlatGradients:
         return devices[0] if devices else torch.device("cpu")
 
 
+def are_finite(gradients: Sequence[Tensor]) -> bool:
+    """Tell whether dense or sparse gradients are all finite, without a copy and with one wait for the device.
+
+    Example:
+        >>> are_finite([torch.tensor([3e38, 3e38])]), are_finite([torch.ones(2), torch.tensor([torch.nan])])
+        (True, False)
+    """
+    values = [x.coalesce().values() if x.is_sparse else x for x in gradients]
+    # The Euclidean norm is the fastest, but that of finite numbers may overflow.
+    if torch.nn.utils.get_total_norm(values).isfinite():
+        return True
+    return all(bool(x.isfinite().all()) for x in values)
+
+
 def expect_dense(gradient: Tensor) -> None:
     """Raise where a gradient is sparse."""
     # Not `expect` alone: this runs for every parameter in every step.

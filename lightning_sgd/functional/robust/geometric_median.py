@@ -30,6 +30,21 @@ def distances_from(gram: Tensor, a: Tensor) -> Tensor:
     return (gram.diagonal() - 2 * inner + a @ inner).clamp_min(0.0).sqrt()
 
 
+def medoid(gram: Tensor, masses: Tensor) -> int:
+    """Find the row with the smallest sum of distances to the others, and of several the first.
+
+    Args:
+        gram: Inner products of the rows, of shape (n, n).
+        masses: Weight of each row's distance in the sum, of shape (n,).
+
+    Example:
+        >>> points = torch.tensor([[0.0], [90.0], [1.0]])
+        >>> medoid(points @ points.T, torch.ones(3))
+        2
+    """
+    return int((squared_distances(gram).sqrt() @ masses).argmin())
+
+
 def weiszfeld(
     gram: Tensor,
     masses: Tensor,
