@@ -43,6 +43,7 @@ NUM_RANKS, FAULTY, BATCH_SIZE, NUM_TRAIN, NUM_STEPS = 4, 2, 32, 1437, 400
 FACTORS = {"flipped sign": -1.0, "scaled × 10": 10.0, "scaled × 1000": 1000.0}
 CORRUPTIONS = "NaN", "highest exponent bit", "random exponent bit"
 FAULTS = (*CORRUPTIONS, *FACTORS, "wrong labels")
+STRATEGIES = "ddp", "default", "filter"
 RATES = 0.01, 0.1, 1.0
 CONDITIONS = "float16", "hard batches", "skewed shards"
 CONTROLS = ((), *((each,) for each in CONDITIONS), CONDITIONS)
@@ -53,11 +54,11 @@ class Setting:
     """One run.
 
     Attributes:
-        num_byzantine: That of the strategy; ``None`` for DDP.
+        strategy: One of ``STRATEGIES``.
         rate: Fraction of the steps, drawn at random, in which the fault occurs.
     """
 
-    num_byzantine: int | None
+    strategy: str
     fault: str = ""
     rate: float = 0.0
     conditions: tuple[str, ...] = ()
@@ -163,19 +164,26 @@ class Handler(logging.Handler):
         self.write(record.getMessage())
 
 
+def make_strategy(name: str) -> DDPStrategy:
+    """Return DDP, the robust strategy at its defaults, or the paper's filter for one faulty rank."""
+    processes: dict[str, Any] = {"start_method": START_METHOD, "timeout": timedelta(seconds=120)}
+    if name == "ddp":
+        return DDPStrategy(**processes)
+    if name == "filter":
+        return ByzantineStrategy("filter", 1, **processes)
+    return ByzantineStrategy(**processes)
+
+
 def run(setting: Setting) -> dict[str, Any]:
     """Return the held-out loss, the step after which each rank was named, and the ranks that were only listed."""
-    processes: dict[str, Any] = {"start_method": START_METHOD, "timeout": timedelta(seconds=120)}
-    f, plugins = setting.num_byzantine, None
+    plugins = None
     if "float16" in setting.conditions:  # the scale grows often, so that there are overflows
         plugins = MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu", growth_interval=25))
     trainer = Trainer(
         accelerator="cpu",
         devices=NUM_RANKS,
-        strategy=DDPStrategy(**processes)
-        if f is None
-        else ByzantineStrategy("filter", f, **processes),
-        callbacks=[] if f is None else [ByzantineMonitor()],
+        strategy=make_strategy(setting.strategy),
+        callbacks=[] if setting.strategy == "ddp" else [ByzantineMonitor()],
         plugins=plugins,
         max_steps=setting.num_steps,
         logger=False,
@@ -211,9 +219,14 @@ def _ranks_in(message: str) -> list[str]:
 
 def settings() -> list[Setting]:
     """Return all runs of the tables."""
-    faults = [Setting(f, fault, rate) for fault, rate, f in product(FAULTS, RATES, (None, 0, 1))]
-    clean = [Setting(f, "", 0.0, each, seed) for each, f, seed in product(CONTROLS, (0, 1), (0, 1))]
-    return [Setting(None), *faults, *clean]
+    faults = [
+        Setting(name, fault, rate) for fault, rate, name in product(FAULTS, RATES, STRATEGIES)
+    ]
+    clean = [
+        Setting(name, "", 0.0, each, seed)
+        for each, name, seed in product(CONTROLS, STRATEGIES[1:], (0, 1))
+    ]
+    return [Setting("ddp"), *faults, *clean]
 
 
 def _verdict(result: dict[str, Any]) -> str:
@@ -226,19 +239,19 @@ def _verdict(result: dict[str, Any]) -> str:
 
 def tables(results: dict[Setting, dict[str, Any]]) -> dict[str, str]:
     """Return the table of faults and that of the controls. Losses are multiples of that of clean DDP."""
-    clean = next(x["loss"] for s, x in results.items() if s.num_byzantine is None and not s.fault)
+    clean = next(x["loss"] for s, x in results.items() if s.strategy == "ddp" and not s.fault)
 
     def loss(result: dict[str, Any]) -> str:
         return "diverged" if result["loss"] is None else f"{result['loss'] / clean:.3g}×"
 
     faults = [["Fault", "Steps", "DDP: loss", "Defaults: named after", "loss"]]
-    faults[0] += ["`num_byzantine=1`: named after", "loss"]
+    faults[0] += ["`filter`: named after", "loss"]
     for fault, rate in dict.fromkeys((s.fault, s.rate) for s in results if s.fault):
         ddp, *ours = (x for s, x in results.items() if (s.fault, s.rate) == (fault, rate))
         cells = [cell for each in ours for cell in (_verdict(each), loss(each))]
         faults.append([fault, f"{rate:.0%}", loss(ddp), *cells])
     controls = [["Clean runs", "Runs", "Runs that name a rank"]]
-    runs = {s: x for s, x in results.items() if not s.fault and s.num_byzantine is not None}
+    runs = {s: x for s, x in results.items() if not s.fault and s.strategy != "ddp"}
     for conditions in dict.fromkeys(s.conditions for s in runs):
         named = [bool(x["named"]) for s, x in runs.items() if s.conditions == conditions]
         controls.append([", ".join(conditions) or "plain", str(len(named)), str(sum(named))])
@@ -252,8 +265,8 @@ def main() -> None:
     silence()
     chosen = settings()
     if args.quick:
-        chosen = [Setting(f, "NaN", 0.1, num_steps=60) for f in (None, 0, 1)]
-        chosen += [Setting(f, num_steps=60) for f in (None, 0)]
+        chosen = [Setting(name, "NaN", 0.1, num_steps=60) for name in STRATEGIES]
+        chosen += [Setting(name, num_steps=60) for name in STRATEGIES[:2]]
     results = {}
     for setting in chosen:
         results[setting] = run(setting)

@@ -13,7 +13,10 @@ from torch.optim import SGD, Adam, AdamW
 
 from lightning_sgd._lightning.namespaces import is_overridden
 from lightning_sgd._run.finding import Finding, diverged, sentences
-from lightning_sgd.callbacks._monitoring.recorders.optimizer_reader import ShortBatch, gives_votes
+from lightning_sgd.callbacks._monitoring.recorders.optimizer_reader import (
+    ShortBatch,
+    hooks_get_votes,
+)
 from lightning_sgd.functional.noise.spikes import SPARED, NormHistory
 
 NOTICEABLE, NEARLY_ALL = 0.1, 0.8
@@ -39,10 +42,10 @@ class Clipping(NamedTuple):
     def of(cls, trainer: Trainer) -> Clipping:
         """Read the settings of a run."""
         module, by_norm = trainer.lightning_module, trainer.gradient_clip_algorithm != "value"
-        is_own = gives_votes(trainer) or is_overridden("configure_gradient_clipping", module)
+        is_own = hooks_get_votes(trainer) or is_overridden("configure_gradient_clipping", module)
         kinds = () if is_own else tuple(map(type, trainer.optimizers))
         threshold = trainer.gradient_clip_val if by_norm else None
-        return cls(threshold, kinds, not gives_votes(trainer), module.automatic_optimization)
+        return cls(threshold, kinds, not hooks_get_votes(trainer), module.automatic_optimization)
 
     def judge(
         self, norms: NormHistory, short_batches: Mapping[int, ShortBatch], index: int, of: str

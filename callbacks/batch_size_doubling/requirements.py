@@ -9,6 +9,7 @@ from lightning.pytorch.callbacks import GradientAccumulationScheduler
 
 from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd._lightning.namespaces import is_instance
+from lightning_sgd._lightning.plugins import unscales_itself
 from lightning_sgd._run.protocols import MeasuresNoiseScale
 
 Mode: TypeAlias = Literal["accumulate", "reload"]
@@ -79,7 +80,7 @@ def refuse_missing_gradients(trainer: Trainer) -> None:
     """
     has_scaler = getattr(trainer.precision_plugin, "scaler", None) is not None
     # The attribute by which torch's GradScaler knows them.
-    fused = [x for x in trainer.optimizers if getattr(x, "_step_supports_amp_scaling", False)]
+    fused = [x for x in trainer.optimizers if unscales_itself(x)]
     remedy = "Set remainder='rescale', fused=False in the optimizer, or precision='bf16-mixed'."
     got = Words(f"'drop' with a fused {type(fused[0]).__name__} in float16" if fused else "'drop'")
     expect(not (has_scaler and fused), "remainder", "'rescale'", got, remedy)

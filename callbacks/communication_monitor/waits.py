@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from lightning_sgd._lightning.loops import training_results
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._lightning.signals import SIGTERM_HOOK
+from lightning_sgd._tensors.autograd import after_backward_pass
 from lightning_sgd.strategies._comm.stopwatch import Stopwatch
 
 WRAPPERS = {"DistributedDataParallel", "FullyShardedDataParallel"}
@@ -100,8 +101,7 @@ class Waits:
             self._stop()
 
     def _queue_start(self, _: Tensor) -> None:
-        engine: Any = torch.autograd.Variable._execution_engine
-        engine.queue_callback(lambda: self._start("gradients"))
+        after_backward_pass(lambda: self._start("gradients"))
 
     def _hook_entries(self, model: nn.Module | None) -> Iterator[Any]:
         def begin(*_: Any) -> None:

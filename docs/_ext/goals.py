@@ -170,12 +170,10 @@ def _network(folder: Path, results: Results) -> Iterator[Goal]:
 
 def _faulty_rank(folder: Path) -> Goal:
     runs = json.loads((folder / "faulty_ranks.json").read_text(encoding="utf-8"))
-    ddp = {
-        (x["fault"], x["rate"]): x["loss"] or math.inf for x in runs if x["num_byzantine"] is None
-    }
+    ddp = {(x["fault"], x["rate"]): x["loss"] or math.inf for x in runs if x["strategy"] == "ddp"}
     harmful = {key for key, loss in ddp.items() if loss > 1.1 * ddp["", 0]}
-    found = [x for x in runs if x["num_byzantine"] == 0 and (x["fault"], x["rate"]) in harmful]
-    clean = [x for x in runs if x["num_byzantine"] is not None and not x["fault"]]
+    found = [x for x in runs if x["strategy"] == "default" and (x["fault"], x["rate"]) in harmful]
+    clean = [x for x in runs if x["strategy"] != "ddp" and not x["fault"]]
     named, accused = (
         f"{sum(bool(x['named']) for x in each)} of {len(each)}" for each in (found, clean)
     )

@@ -14,6 +14,9 @@ from lightning_sgd._lightning.patches import assign, require
 AFTER_CLOSURE_HOOK = "_after_closure"
 """Method of a precision plugin that is called with module and optimizer between the backward pass and the update."""
 
+CLIPPING_HOOK = "_clip_gradients"
+"""The part of it that calls ``configure_gradient_clipping``; it also takes the Trainer's threshold and algorithm."""
+
 
 def cluster_environment(trainer: Trainer) -> ClusterEnvironment:
     """Return the environment for which Lightning installs signal handlers; the strategy may hold another."""
@@ -34,6 +37,11 @@ def syncs_batchnorm(strategy: Strategy) -> bool:
 def keep_batchnorm(strategy: ParallelStrategy) -> None:
     """Keep the strategy from converting batch normalization; call this before its ``setup``."""
     assign(strategy, "_layer_sync", None)
+
+
+def unscales_itself(optimizer: object) -> bool:
+    """Return whether Lightning leaves a GradScaler's factor in the gradients, as it does for fused optimizers."""
+    return bool(getattr(optimizer, "_step_supports_amp_scaling", False))
 
 
 def is_weight_averaging(callback: object) -> bool:

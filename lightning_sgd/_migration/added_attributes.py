@@ -58,6 +58,7 @@ from lightning_sgd.strategies import (
     GossipPGAStrategy,
     LocalSGDStrategy,
     OverlapLocalSGDStrategy,
+    StochasticSignStrategy,
 )
 from lightning_sgd.strategies._averaging.compensation import ScaledStep, ShorteningMeter
 from lightning_sgd.strategies._averaging.parameter_averaging import (
@@ -81,6 +82,8 @@ from lightning_sgd.strategies.byzantine.byzantine import ByzantineStrategy
 from lightning_sgd.strategies.byzantine.dropped_gradients import DroppedGradients
 from lightning_sgd.strategies.byzantine.fault_log import FaultLog
 from lightning_sgd.strategies.byzantine.rule_choice import RuleChoice
+from lightning_sgd.strategies.stochastic_sign.privacy_ledger import PrivacyLedger
+from lightning_sgd.strategies.stochastic_sign.zeroed_entries import ZeroedEntries
 
 Default: TypeAlias = Callable[[Any], object] | bool | float | str | None
 """A constant, or a function of the unpickled object. The rows above it have been applied."""
@@ -274,6 +277,10 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "displacements": lambda _: {},
         "_is_needed": lambda _: bool,
         "_num_fragments": 1,
+    },
+    StochasticSignStrategy: {
+        "_privacy": lambda _: PrivacyLedger(),
+        "_zeroed": lambda _: ZeroedEntries(None),
     },
     TrafficLog: {"payload": lambda _: Payload(nn.Module())},
     UnwrappedStrategy: {

@@ -154,3 +154,20 @@ def sample_about(tensor: Tensor, size: int) -> Tensor:
     stride = tensor.numel() // size | 1
     part = tensor.detach().flatten()[::stride]
     return part if tensor.is_contiguous() else part.clone()  # frees the flattened copy
+
+
+def lower_median(values: Tensor, dim: int) -> Tensor:
+    """Compute the values of ``nanmedian`` along a dimension, which CUDA rejects in deterministic mode.
+
+    Args:
+        values: Floating-point numbers of any shape.
+        dim: The dimension to remove.
+
+    Example:
+        >>> lower_median(torch.tensor([[4.0, 1.0, torch.nan], [torch.inf, 2.0, 3.0]]), dim=1)
+        tensor([1., 3.])
+    """
+    num_values = (~values.isnan()).sum(dim, keepdim=True)
+    middle = (num_values - 1).clamp(min=0) // 2
+    ascending = values.sort(dim).values  # NaN comes last
+    return ascending.gather(dim, middle).squeeze(dim)

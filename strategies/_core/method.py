@@ -213,8 +213,13 @@ class Family(Method):
 
     @property
     def replaces_all_reduce(self) -> bool:
-        """Whether the next step combines gradients in place of DDP, whose mean user code may expect after backward."""
+        """Whether the next step combines gradients in place of DDP."""
         return False
+
+    @property
+    def leaves_local_gradients(self) -> bool:
+        """Whether user code finds this rank's own gradients after the backward pass, where DDP has their mean."""
+        return self.replaces_all_reduce
 
     @property
     def needs_gradients(self) -> bool:

@@ -12,7 +12,7 @@ from lightning.pytorch.utilities import rank_zero_info
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._lightning.patches import Patches, require
 from lightning_sgd._lightning.plugins import AFTER_CLOSURE_HOOK
 from lightning_sgd.optimizers._frozen import drop_stale_gradients, note_applied_gradients
 from lightning_sgd.strategies._comm.failures import ExchangeError
@@ -53,6 +53,8 @@ class Step:
     """
 
     is_direct = False
+    _hooks: Callable[[Any, Optimizer], None] | None = None  # Lightning's, without the phases
+    _has_run_hooks = False
 
     def __init__(self, method: Family) -> None:
         self.method, self.patches = method, Patches()
@@ -65,6 +67,7 @@ class Step:
         self.run_scope.close()
         self._joined: dict[Phase, dict[Any, Callable[..., object]]] = {x: {} for x in Phase}
         self._trainer: Trainer | None = None
+        self._hooks = None
         self.local_gradients: LocalGradientCheck | None = None
         self.has_hooks = self.is_updating = self._is_judged = self._has_restarted = False
 
@@ -73,6 +76,7 @@ class Step:
         self._trainer = trainer
         self.run_scope.close()
         self.run_scope.enter_context(self.patches)
+        self._hooks = require(trainer.precision_plugin, AFTER_CLOSURE_HOOK)
         self.patches.wrap(trainer.precision_plugin, AFTER_CLOSURE_HOOK, self._run_hooks)
         for phase, joined in self._joined.items():
             self._joined[phase] = {key: x for key, x in joined.items() if key[1] is None}
@@ -128,6 +132,7 @@ class Step:
         """Let the method process the gradients, and tell whether the step counts."""
         method, loads, self._is_judged = self.method, self.method.reloads, False
         self.is_direct = is_direct
+        self._has_run_hooks = False
         self.call(Phase.GRADIENTS_READY, replica)
         # Hooks may still restore perturbed weights, but state that enters the gradient cannot wait for them.
         if loads is not None and (
@@ -143,9 +148,18 @@ class Step:
             method.before_step(replica)
         return counts
 
+    def run_hooks_early(self, optimizer: Optimizer) -> None:
+        """Call ``on_before_optimizer_step`` and clip now, from the method's ``before_step``, instead of after it."""
+        assert self._hooks is not None
+        assert self._trainer is not None
+        self._has_run_hooks = True
+        with torch.enable_grad():
+            self._hooks(self._trainer.lightning_module, optimizer)
+
     def _run_hooks(self, original: Callable[..., None], model: Any, optimizer: Optimizer) -> None:
         with self.scope:
-            original(model, optimizer)
+            if not self._has_run_hooks:
+                original(model, optimizer)
         self.before_update(replica := replica_of(optimizer, self.method.replicas))
         self.call(Phase.UPDATE, replica)
 

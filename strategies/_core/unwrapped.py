@@ -341,7 +341,7 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
             self.shared_stop = self.make_shared_stop(self.exchange)
             step.join(Phase.BEGIN, self.shared_stop.begin_step)
         step.local_gradients = None
-        if self.replaces_all_reduce and self.is_global_zero:
+        if self.leaves_local_gradients and self.is_global_zero:
             step.local_gradients = LocalGradientCheck(self._trainer, self._moves_gradients)
         if self.traffic is not None:
             self.step_clock = self._traffic_log.start()

@@ -18,10 +18,10 @@ from torch.optim import Optimizer
 
 from lightning_sgd._inputs.validation import expect_one_of
 from lightning_sgd._run.checks import check_data_loader
+from lightning_sgd._tensors.devices import lower_median
 from lightning_sgd.functional.distributed.flat_buffers import real
 from lightning_sgd.functional.robust.robust_statistics import (
     finite_median,
-    lower_median,
     most_frequent,
 )
 from lightning_sgd.strategies._checkpoints import contents

@@ -68,6 +68,17 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
             Tensor of shape (s,), or ``None`` on all ranks if no step can be taken.
         """
 
+    def finish_gradient(self, replica: GradientReplica, factor: float) -> float:
+        """Change one worker's gradient in the parameters, before it is packed.
+
+        Args:
+            factor: Undoes the loss scale, and the division by the number of micro-batches.
+
+        Returns:
+            The part of ``factor`` that is still to be applied.
+        """
+        return factor
+
     def prepare(self, replica: GradientReplica, rows: Tensor) -> Tensor:
         """Return what this rank sends instead of its gradients, of shape (k, ns) for k workers on this rank."""
         return rows
@@ -191,7 +202,8 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
         if self.workers == "rank":
             return
         (replica,) = self._replicas
-        replica.pack(self._accumulation / self._loss_scale(), absent=self._num_skipped > 0)
+        factor = self.finish_gradient(replica, self._accumulation / self._loss_scale())
+        replica.pack(factor, absent=self._num_skipped > 0)
         self._num_skipped = 0
         # A layer that was unfrozen after the first micro-batch has no column yet, and must wait for the next step.
         for tensor in replica.listed:
@@ -211,7 +223,7 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
             self._num_skipped, self._num_backwards = 0, 0
             if self.exchange is None and self.is_identity_on_one_rank:
                 return
-            replica.pack(1 / self._loss_scale(), absent=is_absent)
+            replica.pack(self.finish_gradient(replica, 1 / self._loss_scale()), absent=is_absent)
         replica.average_inside()
         if replica.tensors:
             rows = self.prepare(replica, replica.gradients.rows[: replica.gradients.num_packed])

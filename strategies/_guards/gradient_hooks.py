@@ -20,6 +20,9 @@ from lightning_sgd.optimizers._versions import Version
 if TYPE_CHECKING:
     from types import FrameType
 
+BACKWARD_HOOKS = ("backward", "on_after_backward", "optimizer_step")
+"""Hooks that can run code after the backward pass, and before the exchange of gradients in the step."""
+
 STEP_HOOKS = ("on_before_optimizer_step", "configure_gradient_clipping")
 """Hooks that run between the exchange of gradients and the update."""
 

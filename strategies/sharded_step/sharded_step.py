@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
 from typing import Any, ClassVar
 
@@ -16,13 +17,19 @@ from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import Words, expect, expect_switch
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._run._message import detail
-from lightning_sgd.strategies._comm.collectives import Collectives
+from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._core.step import Phase
 from lightning_sgd.strategies._core.unwrapped import InitialWeights, StartMethod
 from lightning_sgd.strategies._equal.equal_replicas import BufferRule, EqualReplicasStrategy
-from lightning_sgd.strategies._guards.gradient_hooks import STEP_HOOKS, GradientReads, user_hooks
+from lightning_sgd.strategies._guards.gradient_hooks import (
+    BACKWARD_HOOKS,
+    STEP_HOOKS,
+    GradientReads,
+    user_hooks,
+)
 from lightning_sgd.strategies._guards.requirements import is_elementwise, replica_of
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters
+from lightning_sgd.strategies.sharded_step.backward_means import BackwardMeans
 from lightning_sgd.strategies.sharded_step.sliced_replica import SlicedReplica
 
 
@@ -45,8 +52,9 @@ class ShardedStepStrategy(EqualReplicasStrategy):
     half times as many, since gradients are averaged in 32), and an n-th of the optimizer's time and state. Two buffers
     of the size of the gradient while it is exchanged, and none during forward and backward pass.
 
-    ``gradient_clip_val`` and ``self.clip_gradients`` use the norm of the full gradient. For other code that reads or
-    edits gradients, such as ``clip_grad_norm_`` in ``on_before_optimizer_step``, see ``full_gradients``.
+    ``gradient_clip_val`` and ``self.clip_gradients`` use the norm of the full gradient. Other code that reads or
+    edits gradients, such as ``clip_grad_norm_`` after ``manual_backward``, gets the mean gradient as under DDP; see
+    ``full_gradients``.
 
     Logged every ``log_every_n_steps`` steps, where a step is a batch that ends with an optimizer update:
 
@@ -66,10 +74,10 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         process_group_backend: As in ``DDPStrategy``; defaults to NCCL on GPUs and gloo elsewhere.
         timeout: How long a rank waits for the others before raising an error.
         start_method: How processes are started on one machine; ``popen`` for scripts, ``fork`` for notebooks.
-        full_gradients: Gather the averaged gradient into ``param.grad`` before ``on_before_optimizer_step``, for 50%
-            more traffic. Otherwise ``param.grad`` is ``None`` from then on, and the optimizer lists slices during its
-            step; a hook that accesses ``grad`` warns. By default, enabled if your module or callback implements that
-            hook or ``configure_gradient_clipping``.
+        full_gradients: Gather the averaged gradient into ``param.grad`` before your code can read it, for 50% more
+            traffic. Otherwise ``param.grad`` is this rank's own until the step and ``None`` in it, and code that
+            expects more warns. By default, enabled in manual optimization, and if your module or callback implements a
+            hook that runs between the backward pass and the update.
 
     Raises:
         ValueError: If an argument is out of range or, when training starts, an optimizer does not support sharding.
@@ -88,6 +96,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
     own_keys = ("slice",)
 
     steps_slices = True
+    _backward_means: BackwardMeans | None = None
     against_sync_batchnorm = "If a rank's batch is too small for batch norm, use GroupNorm."
 
     metric_keys: ClassVar[tuple[str, ...]] = (
@@ -124,6 +133,11 @@ class ShardedStepStrategy(EqualReplicasStrategy):
     def replaces_all_reduce(self) -> bool:
         """Whether gradients are combined in place of DDP's all-reduce."""
         return not self.is_alone
+
+    @property
+    def leaves_local_gradients(self) -> bool:
+        """Whether user code finds this rank's own gradients after the backward pass."""
+        return self.replaces_all_reduce and self._backward_means is None
 
     def describe(self) -> str:
         """Describe how the optimizer step is sharded."""
@@ -172,33 +186,44 @@ class ShardedStepStrategy(EqualReplicasStrategy):
             else SlicedReplica(index, optimizer, exchange, names)
             for index, optimizer in enumerate(self.optimizers)
         ]
+        self._reads = self._backward_means = None
         if exchange is not None:
-            step, plugin = self._phases, self.precision_plugin
-            step.patches.replace(plugin, "clip_grad_by_norm", self._clip_by_norm)
-            step.patches.replace(plugin, "clip_grad_by_value", self._clip_by_value)
-            step.join(Phase.BEFORE_HOOKS, self._watch_hooks)
-            step.join(Phase.BEFORE_UPDATE, self._cut_gradients)
-            self._gathers = self._needs_full_gradients(exchange)
-            self._reads = None
-            hooks = user_hooks(self._trainer, STEP_HOOKS)
-            if hooks and not self._gathers and self.is_global_zero:
-                self._reads = GradientReads(
-                    f"Gradients are sharded in {', '.join(hooks)}: the module's `param.grad` is None, and the "
-                    "optimizer lists only this rank's slices. Set `full_gradients=True`, or clip with "
-                    "`self.clip_gradients`."
-                )
+            self._phases.join(Phase.BEFORE_UPDATE, self._cut_gradients)
+            self._provide_gradients(exchange, names)
         super().begin()
+
+    def _provide_gradients(self, exchange: AllToAll, names: Mapping[int, str]) -> None:
+        """Give user code the full mean gradient, from the first place at which it may read it."""
+        trainer, patches = self._trainer, self._phases.patches
+        plugin = self.precision_plugin
+        step_hooks = user_hooks(trainer, STEP_HOOKS)
+        is_manual = not self._module.automatic_optimization
+        is_early = is_manual or bool(user_hooks(trainer, BACKWARD_HOOKS))
+        is_wanted = self.full_gradients
+        if is_wanted is None:
+            is_wanted = is_early or bool(step_hooks)
+        # A logging callback may exist on rank 0 only.
+        self._gathers, is_early = exchange.anywhere([is_wanted, is_early], 0)
+        if self._gathers and is_early:
+            is_overridden = bool(user_hooks(trainer, ["backward"]))
+            means = BackwardMeans(self._sliced, exchange, names, is_overridden=is_overridden)
+            patches.wrap(plugin, "backward", means.backward)
+            self._backward_means = means
+        if self._gathers:
+            return
+        patches.replace(plugin, "clip_grad_by_norm", self._clip_by_norm)
+        patches.replace(plugin, "clip_grad_by_value", self._clip_by_value)
+        if step_hooks and self.is_global_zero:
+            self._phases.join(Phase.BEFORE_HOOKS, self._watch_hooks)
+            self._reads = GradientReads(
+                f"Gradients are sharded in {', '.join(step_hooks)}: the module's `param.grad` is None, and the "
+                "optimizer lists only this rank's slices. Set `full_gradients=True`, or clip with "
+                "`self.clip_gradients`."
+            )
 
     def take_over(self, replica: OptimizerParameters) -> None:
         """Check that the optimizer supports sharding."""
         refuse_unsuited(self.optimizers)
-
-    def _needs_full_gradients(self, exchange: Collectives) -> bool:
-        """Return whether any rank does: a logging callback may exist on rank 0 only."""
-        wanted = self.full_gradients
-        if wanted is None:
-            wanted = bool(user_hooks(self._trainer, STEP_HOOKS))
-        return not exchange.all_equal(int(wanted), 0) or wanted
 
     def on_train_start(self) -> None:
         """Write the start message."""
@@ -208,6 +233,10 @@ class ShardedStepStrategy(EqualReplicasStrategy):
             replica.release()
 
     # Training.
+
+    def block_backward_sync(self) -> AbstractContextManager[None]:  # type: ignore[override]  # the base is a generator
+        """Return a context whose backward passes leave the gradients local, as for accumulation."""
+        return nullcontext() if self._backward_means is None else self._backward_means.blocked()
 
     def optimizer_step(
         self,
@@ -227,7 +256,9 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         """Average the gradients, and let the optimizer step this rank's slices."""
         if not isinstance(replica, SlicedReplica):
             return
-        if self._gathers:
+        if self._backward_means is not None:
+            replica.gather_gradients(is_averaged=self._backward_means.are_equal(replica.trained))
+        elif self._gathers:
             replica.gather_gradients()
         else:
             # Another optimizer may step the same gradients.
@@ -252,8 +283,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         replica = self._in_step(optimizer)
         params = [p for g in optimizer.param_groups for p in g["params"] if p.grad is not None]
         norm = torch.nn.utils.get_total_norm([param.grad for param in params])
-        if not self._gathers:
-            norm = replica.add_up(norm.double()[None].square())[0].sqrt().to(norm)
+        norm = replica.add_up(norm.double()[None].square())[0].sqrt().to(norm)
         torch.nn.utils.clip_grads_with_norm_(params, clip_val, norm)
 
     def _clip_by_value(self, optimizer: Optimizer, clip_val: float) -> None:
@@ -266,7 +296,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         if is_instance(optimizer, LightningOptimizer):
             optimizer = optimizer.optimizer
         replica = replica_of(optimizer, self._sliced)
-        remedy = "Gradients are averaged in the step: clip in the hook `on_before_optimizer_step`."
+        remedy = "Gradients are averaged in the step: clip in `on_before_optimizer_step`, or unset `full_gradients`."
         got = Words("a call before it")
         expect(replica.is_in_step, "clip_gradients", "called in an optimizer step", got, remedy)
         return replica

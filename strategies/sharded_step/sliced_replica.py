@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence, Set
-from functools import reduce
-from itertools import chain, compress
+from itertools import chain
 from typing import Any, NamedTuple, TypeAlias
 
 import torch
@@ -13,15 +12,13 @@ from torch.optim import Optimizer
 
 from lightning_sgd._tensors.shards import declare_slice
 from lightning_sgd.functional.distributed.flat_buffers import same_tensors
-from lightning_sgd.functional.distributed.flat_gradients import expect_dense
 from lightning_sgd.functional.distributed.sharded_step import SliceTable, cut, join, slice_bounds
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.checkpoint_parts import gather_parts
 from lightning_sgd.strategies._comm.collectives import Purpose
-from lightning_sgd.strategies._comm.fingerprints import layout, short_hash
 from lightning_sgd.strategies._comm.objects import UnreadableError
-from lightning_sgd.strategies._equal.gradient_replica import combine_masks
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters
+from lightning_sgd.strategies.sharded_step.gradient_slices import GradientSlices
 
 State: TypeAlias = dict[str, Any]
 StateDict: TypeAlias = dict[str, Any]
@@ -111,8 +108,8 @@ class SlicedReplica(OptimizerParameters):
         self._is_gathered = False
         self._trained: list[Tensor] = []
         self._slices: dict[Tensor, Tensor] = {}  # by parameter
-        self._table = SliceTable([], exchange.num_ranks)
-        self._layout, self._views = 0, WeightViews([])
+        self._gradients = GradientSlices([], exchange, names)
+        self._views = WeightViews([])
         self._listed: list[list[Tensor]] | None = None  # the parameters of each group in a step
         # States that are known to be those of slices; others come from a checkpoint, a constructor or the user.
         self._sliced_states: dict[Tensor, State] = {}
@@ -124,9 +121,8 @@ class SlicedReplica(OptimizerParameters):
         trained = [tensor for tensor in self.listed if tensor.requires_grad]
         if not same_tensors(trained, self._trained):
             self._trained, self._views = trained, WeightViews([])
-            self._table = SliceTable([tensor.shape for tensor in trained], self.exchange.num_ranks)
+            self._gradients = GradientSlices(trained, self.exchange, self.names)
             self._slices = {tensor: self._slice(tensor) for tensor in trained}
-            self._layout = layout((self.names.get(id(tensor), "?"), tensor) for tensor in trained)
         return self._trained
 
     def _slice(self, param: Tensor) -> Tensor:
@@ -141,12 +137,11 @@ class SlicedReplica(OptimizerParameters):
     @property
     def num_bytes(self) -> int:
         """Size of one gradient."""
-        return sum(tensor.numel() for tensor in self.trained) * self._gradient_type.itemsize
+        return sum(tensor.numel() for tensor in self.trained) * self._gradients.dtype.itemsize
 
     @property
-    def _gradient_type(self) -> torch.dtype:
-        # Means over many ranks would stall at the resolution of 16 bits.
-        return reduce(torch.promote_types, {x.dtype for x in self._trained}, torch.float32)
+    def _table(self) -> SliceTable:
+        return self._gradients.table
 
     def _views_of_weights(self) -> WeightViews:
         """Return the views, made anew if user code has given a parameter another storage."""
@@ -172,22 +167,19 @@ class SlicedReplica(OptimizerParameters):
         """Average the gradients over the ranks, free all but those ``kept``, and let the optimizer step its slices."""
         if self._has_nothing_to_train():
             return
-        row, used = self._reduce_scatter(kept)
+        row, used = self._gradients.reduce_scatter(set(self.listed) - kept, self.num_steps)
         views = self._table.views(row, self.exchange.rank)
         gradients = [view if is_used else None for view, is_used in zip(views, used, strict=True)]
         self._hand_over(gradients, has_scaler=has_scaler)
 
-    @torch.no_grad()
-    def gather_gradients(self) -> None:
+    def gather_gradients(self, *, is_averaged: bool = False) -> None:
         """Begin a step with the full mean gradient in the module, as DDP does; :meth:`cut_gradients` continues it."""
         if self._has_nothing_to_train():
             return
-        row, used = self._reduce_scatter(block=False)  # the gather waits for both
-        rows = self.exchange.all_gather(row, Purpose.GRADIENTS, self.num_steps)
-        gradients = [torch.empty_like(param) for param in self._trained]
-        self._table.unpack(rows, gradients)
-        for param, gradient in compress(zip(self._trained, gradients, strict=True), used):
-            param.grad = gradient
+        for param in set(self.listed).difference(self._trained):
+            param.grad = None
+        if not is_averaged:
+            self._gradients.all_reduce(self.num_steps)
         self._is_gathered = True
 
     @torch.no_grad()
@@ -226,32 +218,6 @@ class SlicedReplica(OptimizerParameters):
             piece.grad = x if x is None or x.dtype == piece.dtype else x.to(piece.dtype)
         self.list_slices()
 
-    def _reduce_scatter(
-        self, kept: Set[Tensor] = frozenset(), *, block: bool = True
-    ) -> tuple[Tensor, list[bool]]:
-        """Return the mean gradient of this rank's slices, of shape (s,), and which parameters have one."""
-        device = self._trained[0].device
-        for tensor in self._trained:
-            if tensor.grad is not None:
-                expect_dense(tensor.grad)
-        used = [tensor.grad is not None for tensor in self._trained]
-        sent = self._table.pack([x.grad for x in self._trained], self._gradient_type, device)
-        # Before memory of the same size is needed for what arrives.
-        for tensor in set(self.listed) - kept:
-            tensor.grad = None
-        # A rank without a gradient counts as one with a gradient of zeros, as in DDP.
-        mean, metadata = self.exchange.reduce_scatter_mean(
-            sent,
-            [short_hash(bytes(used))],
-            Purpose.GRADIENTS,
-            self.num_steps,
-            layout=self._layout,
-            block=block,
-        )
-        hashes = [theirs for theirs, _ in metadata]
-        used = combine_masks(self.exchange, used, hashes, self.num_steps, device, bool)
-        return mean, used
-
     @torch.no_grad()
     def finish_step(self) -> None:
         """Gather the slices of all ranks in the parameters, which are then bitwise identical on all ranks."""
@@ -267,7 +233,7 @@ class SlicedReplica(OptimizerParameters):
         if self._stand_in is None:
             # A slice would not do: it may be empty.
             self._stand_in = torch.nn.Parameter(
-                self._trained[0].new_zeros(1, dtype=self._gradient_type)
+                self._trained[0].new_zeros(1, dtype=self._gradients.dtype)
             )
         self._stand_in.grad = torch.full_like(self._stand_in, torch.inf)
         groups = self.optimizer.param_groups

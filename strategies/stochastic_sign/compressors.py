@@ -93,11 +93,16 @@ class SignCompressor(ABC):
     def finish(self, replica: GradientReplica) -> None:  # noqa: B027
         """Correct the parameters after the step, identically on all ranks."""
 
-    def spent(self, num_steps: int) -> float | None:
+    @property
+    def privacy_cost(self) -> float:
+        """The square of the sensitivity over the Gaussian noise [(Δ₂/σ)²], which adds up over the votes."""
+        return math.inf
+
+    def spent(self, num_steps: float) -> float | None:
         """Return the privacy budget [ε] spent over the given number of steps, if the signs are private."""
         return None
 
-    def conclude(self, num_steps: int) -> str:
+    def conclude(self, num_steps: float) -> str:
         """Return this compressor's part of the closing message."""
         return ""
 
@@ -292,7 +297,7 @@ class DPSign(SignCompressor):
     Each worker's gradient is clipped to the norm ``clip`` [C] and gets noise with the standard deviation σ of the
     Gaussian mechanism. Taking signs preserves the guarantee. It holds for each message (local differential privacy), so
     other ranks need not be trusted, and the noise is accordingly large. T steps compose to a single release with noise
-    σ/√T.
+    σ/√T. The strategy keeps the total over all its calls of ``fit``, and over the checkpoints that they resume.
 
     By default all data of a worker is protected. Protecting single samples takes k times less noise relative to the
     gradient: with ``unit="micro_batch"``, a rank's k micro-batch gradients are clipped separately, and their sum gets
@@ -358,14 +363,23 @@ class DPSign(SignCompressor):
         """Draw signs with Gaussian noise."""
         return dp_sign(gradient, self.sigma, generator)
 
-    def spent(self, num_steps: int) -> float:
+    @property
+    def privacy_cost(self) -> float:
+        """The square of the sensitivity over the noise [(Δ₂/σ)²]."""
+        return (2 * self.clip / self.sigma) ** 2
+
+    def spent(self, num_steps: float) -> float:
         """Return the total ε over the given number of steps, at the same δ."""
+        if num_steps == 0 or math.isinf(num_steps):
+            return float(num_steps)
         return gaussian_epsilon(self.sigma / (2 * self.clip * math.sqrt(num_steps)), self.delta)
 
-    def conclude(self, num_steps: int) -> str:
+    def conclude(self, num_steps: float) -> str:
         """Describe the total privacy budget spent."""
         if not num_steps:
             return ""
+        if math.isinf(num_steps):
+            return " The votes are not differentially private, since those before the checkpoint had no Gaussian noise."
         total = self.spent(num_steps)
         unit = " for each micro-batch" if self.adds_micro_batches else ""
         return f" The votes of each worker are ({total:.3g}, {self.delta:g})-differentially private{unit}."

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from torch.nn.parameter import is_lazy
 from torch.optim import SGD
 
 from lightning_sgd._inputs.validation import expect, warn_outside_intended_use
 from lightning_sgd.optimizers.mass import MaSS
 from lightning_sgd.optimizers.tra import TRSGD
-from lightning_sgd.strategies._guards.gradient_hooks import STEP_HOOKS, user_hooks
+from lightning_sgd.strategies._guards.gradient_hooks import user_hooks
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable
 
     from lightning.pytorch import Trainer
     from torch import Tensor
@@ -85,19 +84,10 @@ def warn_of_other_steps(optimizer: Optimizer) -> None:
         )
 
 
-def warn_of_clipping(trainer: Trainer, params: Sequence[Tensor]) -> None:
-    """Warn if clipping or a hook, written for gradients, gets the outcome of the vote."""
-    if hooks := user_hooks(trainer, STEP_HOOKS):
+def warn_of_hooks_on_votes(trainer: Trainer) -> None:
+    """Warn of a hook that runs once per step, while each micro-batch is a worker with a gradient of its own."""
+    if hooks := user_hooks(trainer, ["on_before_optimizer_step"]):
         warn_outside_intended_use(
-            f"In {', '.join(hooks)}, `param.grad` holds the voted signs, so clipping there only shortens the steps. "
-            "To clip or log a worker's gradient, use `on_after_backward`."
-        )
-    by_value = trainer.gradient_clip_algorithm == "value"
-    # Lazy parameters have no size before the first batch.
-    size = 1.0 if by_value else sum(param.numel() for param in params if not is_lazy(param)) ** 0.5
-    limit = trainer.gradient_clip_val
-    if limit is not None and 0 < limit < size:
-        warn_outside_intended_use(
-            f"`gradient_clip_val` = {limit:g} clips the outcome of the vote, and makes steps up to "
-            f"{size / limit:.3g} times shorter. Remove it: sign updates are already bounded."
+            f"With micro-batches as workers, `param.grad` holds the voted signs in {', '.join(hooks)}. To clip or "
+            "log a worker's gradient, use `configure_gradient_clipping`, which runs for each micro-batch."
         )

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Mapping
 from datetime import timedelta
 from functools import partial
 from typing import Any, ClassVar
@@ -25,6 +26,7 @@ from lightning_sgd._run.finding import Finding, with_caveat, with_details
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.flat_buffers import carry_over, spans
 from lightning_sgd.functional.distributed.stochastic_sign import common_widths, exceeds_noise
+from lightning_sgd.strategies._checkpoints.contents import KEY
 from lightning_sgd.strategies._comm.collectives import Purpose
 from lightning_sgd.strategies._comm.fingerprints import short_hash
 from lightning_sgd.strategies._core.unwrapped import InitialWeights, StartMethod
@@ -43,18 +45,21 @@ from lightning_sgd.strategies.stochastic_sign.compressors import (
     get_compressor,
 )
 from lightning_sgd.strategies.stochastic_sign.noise_widths import NoiseWidths, measure_sizes
+from lightning_sgd.strategies.stochastic_sign.privacy_ledger import ASSUMED, PrivacyLedger
 from lightning_sgd.strategies.stochastic_sign.requirements import (
     refuse_leaks,
     refuse_missing_rows,
     refuse_momentum,
     refuse_unnamed_votes,
-    warn_of_clipping,
     warn_of_failed_weights,
     warn_of_few_voters,
+    warn_of_hooks_on_votes,
     warn_of_other_steps,
 )
 from lightning_sgd.strategies.stochastic_sign.sign_vote import FeedbackRule, SignVote, Ties
 from lightning_sgd.strategies.stochastic_sign.vote_weights import VoteWeights, Weighting
+from lightning_sgd.strategies.stochastic_sign.worker_hooks import MicroBatchClipping, RankHooks
+from lightning_sgd.strategies.stochastic_sign.zeroed_entries import ZeroedEntries
 
 FAULTY = 2**20
 """Factor of the number of broken gradients in the number that every rank sends to the others."""
@@ -84,7 +89,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
     follows :math:`c_m \leftarrow \beta c_m + q_m\,\mathrm{sgn}\,s`, per coordinate or averaged over the coordinates.
 
     Replicas stay bitwise identical. The optimizer receives s as its gradient: use SGD with a learning rate decaying to
-    zero. Adam, clipping and logged gradient norms mean nothing with it.
+    zero. Clipping and ``on_before_optimizer_step`` act on each worker's gradient, before its signs are drawn.
 
     Cost per rank and step for d parameters on n ranks: :math:`\tfrac{d}{4}\tfrac{n-1}{n}` bytes, a 32nd of a ring
     all-reduce, in one message each way; about 6 ms per million parameters on a CPU, most of it for random numbers.
@@ -146,6 +151,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
     """
 
     own_keys = ("sign_seed",)
+    _worker_hooks: RankHooks | MicroBatchClipping | None = None
 
     metric_keys: ClassVar[tuple[str, ...]] = (
         "comm/bytes_per_step",
@@ -208,6 +214,8 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         self._seed, self._has_warned = 0, False
         self._found: dict[str, float] = {}
         self._logged_shares: dict[str, float] = {}
+        self._zeroed = ZeroedEntries(None)
+        self._privacy = PrivacyLedger()
 
     def describe(self) -> str:
         """Describe how gradients are compressed and aggregated."""
@@ -245,7 +253,20 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         """Always true, because the optimizer receives the result of a vote instead of a gradient."""
         return True
 
+    @property
+    def hooks_get_votes(self) -> bool:
+        """Whether ``on_before_optimizer_step`` follows the vote, because a rank has no single gradient to show it."""
+        return self.workers != "rank"
+
     # Set-up.
+
+    def choose(self, checkpoint: Mapping[str, Any] | None) -> None:
+        """Add the privacy that the run of a checkpoint has spent, whatever else of it is restored."""
+        shared = {} if checkpoint is None else checkpoint.get(KEY, {}).get("shared", {})
+        if "privacy" in shared:
+            self._privacy.merge(shared["privacy"])
+        elif "votes" in shared and checkpoint is not None and checkpoint["global_step"]:
+            self._privacy.merge({ASSUMED: checkpoint["global_step"] * self.compressor.privacy_cost})
 
     def begin(self) -> None:
         """Create a vote for each optimizer."""
@@ -259,18 +280,29 @@ class StochasticSignStrategy(GradientAggregationStrategy):
             if not (self._micro_batches_vote and per_rank == 1 and accumulates(self._trainer)):
                 warn_of_few_voters(self.vote_weights, self.num_ranks * per_rank)
             warn_of_failed_weights(self.vote_weights)
+            if self.hooks_get_votes:
+                warn_of_hooks_on_votes(self._trainer)
         self._votes = [self._make_vote() for _ in self.replicas]
         self._widths = [NoiseWidths() for _ in self.replicas]
         # `seed_everything` gives all ranks one seed, from which each makes its own.
         self._seed, self._has_warned = torch.initial_seed() % 2**63, False
         self._found, self._logged_shares = {}, {}
+        self._zeroed = ZeroedEntries(self.exchange)
+        self._worker_hooks = self._make_worker_hooks()
+        if self.compressor.is_private:
+            self._privacy.begin(self.exchange)
+
+    def _make_worker_hooks(self) -> RankHooks | MicroBatchClipping:
+        if self.hooks_get_votes:
+            return MicroBatchClipping(self._phases, self._trainer)
+        # Which entries are zero would reveal private data.
+        return RankHooks(self._phases, None if self.compressor.is_private else self._zeroed)
 
     def take_over(self, replica: OptimizerParameters) -> None:
         """Check that the optimizer suits votes."""
         refuse_momentum(self.compressor, replica.optimizer)
         if self.is_global_zero:
             warn_of_other_steps(replica.optimizer)
-            warn_of_clipping(self._trainer, replica.tensors)
 
     def _make_vote(self) -> SignVote:
         rank, num = (0, 1) if self.exchange is None else (self.exchange.rank, self.num_ranks)
@@ -292,6 +324,11 @@ class StochasticSignStrategy(GradientAggregationStrategy):
             return generator
         place = f"{use} {self._seed} {self.global_rank} {replica.index} {replica.num_steps}"
         return generator.manual_seed(short_hash(place.encode()))
+
+    def teardown(self) -> None:
+        """Free the buffers."""
+        self._worker_hooks = None
+        super().teardown()
 
     # Training.
 
@@ -317,7 +354,20 @@ class StochasticSignStrategy(GradientAggregationStrategy):
             vote.weights.forget_coordinates()
         widths.carry_over(before, replica.tensors)
 
+    def finish_gradient(self, replica: GradientReplica, factor: float) -> float:
+        """Let clipping and hooks act on a worker's gradient, as they do on the mean under DDP."""
+        assert self._worker_hooks is not None
+        return self._worker_hooks.run(replica, factor)
+
     def _combine(self, replica: GradientReplica, rows: Tensor) -> tuple[Tensor | None, list[bool]]:
+        self._privacy.spend(self.compressor.privacy_cost, is_reported=self.local_rank == 0)
+        is_moving = self._zeroed.find_moving(rows[0], replica.num_steps)
+        result, used = self._vote(replica, rows)
+        if result is not None and is_moving is not None:
+            result.masked_fill_(~is_moving, 0)
+        return result, used
+
+    def _vote(self, replica: GradientReplica, rows: Tensor) -> tuple[Tensor | None, list[bool]]:
         vote, num_rows = self._votes[replica.index], len(rows)
         vote.fit(replica.gradients.numel, self.exchange, replica.num_steps)
         measured = measure_sizes(replica, rows, self.compressor)
@@ -496,7 +546,10 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         return {**self._logged_shares, **privacy}
 
     @property
-    def _num_votes(self) -> int:
+    def _num_votes(self) -> float:
+        """The votes so far; of private ones, as many at the present noise as reveal as much."""
+        if math.isfinite(cost := self.compressor.privacy_cost):
+            return self._privacy.total / cost
         return sum(replica.num_steps for replica in self.replicas)
 
     @torch.no_grad()
@@ -507,7 +560,12 @@ class StochasticSignStrategy(GradientAggregationStrategy):
 
     def _make_findings(self) -> list[Finding]:
         traffic = with_details(self._traffic_log.finding(), self._say_shares())
-        return [with_caveat(traffic, self.compressor.conclude(self._num_votes))]
+        conclusion = self.compressor.conclude(self._num_votes)
+        if self._privacy.has_assumed and self.compressor.is_private:
+            conclusion += (
+                " That assumes the same noise before the checkpoint, which did not record it."
+            )
+        return [with_caveat(traffic, conclusion)]
 
     def _say_shares(self) -> str:
         shares = {key.split("/")[1]: 100 * x for key, x in self._logged_shares.items()}
@@ -538,7 +596,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
                 vote.weights.load_state_dict(saved, self.root_device)
 
     def shared_state(self) -> dict[str, Any]:
-        """Return the noise widths and the vote state of all shards. Must be called on all ranks."""
+        """Return the noise widths, the privacy spent and the vote state of all shards. Must be called on all ranks."""
         # A rank that saves alone, because another one has failed, has its own shard only.
         exchange = self.exchange if self.can_exchange else None
         is_whole = exchange is not None or self.exchange is None
@@ -546,11 +604,17 @@ class StochasticSignStrategy(GradientAggregationStrategy):
             vote.state_dict(exchange, replica.num_steps) if is_whole else {}
             for vote, replica in zip(self._votes, self.replicas, strict=True)
         ]
-        return {"votes": votes, "widths": [widths.values for widths in self._widths]}
+        return {
+            "votes": votes,
+            "widths": [widths.values for widths in self._widths],
+            "is_masked": self._zeroed.is_masked,
+            "privacy": self._privacy.state_dict(),
+        }
 
     def load_shared_state(self, state: dict[str, Any]) -> None:
         """Restore the vote state, on any number of ranks."""
         device = self.root_device
+        self._zeroed.is_masked = state.get("is_masked", False) and not self.compressor.is_private
         for vote, saved in zip(self._votes, state.get("votes", []), strict=False):
             vote.load_state_dict(saved, device)
         for index, widths in enumerate(state.get("widths", [])):

@@ -6,8 +6,8 @@ import re
 
 import pytest
 import torch
-import torch.nn.functional as F
 from support.devices import stream
+from torch.nn import functional
 
 pytestmark = pytest.mark.needs("simulated")
 
@@ -17,28 +17,30 @@ def zeros(x, *shape):
 
 
 CALLS = {
-    "AvgPool3d": lambda x: F.avg_pool3d(x[None], 2),
-    "AdaptiveAvgPool2d": lambda x: F.adaptive_avg_pool2d(x, 3),
-    "AdaptiveAvgPool3d": lambda x: F.adaptive_avg_pool3d(x, 3),
-    "AdaptiveMaxPool2d": lambda x: F.adaptive_max_pool2d(x, 3),
-    "FractionalMaxPool2d": lambda x: F.fractional_max_pool2d(x, 2, 2),
-    "FractionalMaxPool3d": lambda x: F.fractional_max_pool3d(x, 2, 2),
-    "MaxUnpool1d": lambda x: F.max_unpool1d(x[0], zeros(x, 4, 4, 4), 2),
-    "MaxUnpool2d": lambda x: F.max_unpool2d(x, zeros(x, *x.shape), 2),
-    "MaxUnpool3d": lambda x: F.max_unpool3d(x, zeros(x, *x.shape), 2),
-    "interpolate": lambda x: F.interpolate(x[0], 8, mode="linear"),
-    "ReflectionPad1d": lambda x: F.pad(x[0], (1, 1), "reflect"),
-    "ReflectionPad2d": lambda x: F.pad(x, (1,) * 4, "reflect"),
-    "ReflectionPad3d": lambda x: F.pad(x, (1,) * 6, "reflect"),
-    "NLLLoss": lambda x: F.nll_loss(x, zeros(x, 4, 4, 4)),
-    "CTCLoss": lambda x: F.ctc_loss(x[0], zeros(x, 4, 1) + 1, [4] * 4, [1] * 4),
-    "EmbeddingBag": lambda x: F.embedding_bag(zeros(x, 2, 2), x[0, 0], mode="max"),
+    "AvgPool3d": lambda x: functional.avg_pool3d(x[None], 2),
+    "AdaptiveAvgPool2d": lambda x: functional.adaptive_avg_pool2d(x, 3),
+    "AdaptiveAvgPool3d": lambda x: functional.adaptive_avg_pool3d(x, 3),
+    "AdaptiveMaxPool2d": lambda x: functional.adaptive_max_pool2d(x, 3),
+    "FractionalMaxPool2d": lambda x: functional.fractional_max_pool2d(x, 2, 2),
+    "FractionalMaxPool3d": lambda x: functional.fractional_max_pool3d(x, 2, 2),
+    "MaxUnpool1d": lambda x: functional.max_unpool1d(x[0], zeros(x, 4, 4, 4), 2),
+    "MaxUnpool2d": lambda x: functional.max_unpool2d(x, zeros(x, *x.shape), 2),
+    "MaxUnpool3d": lambda x: functional.max_unpool3d(x, zeros(x, *x.shape), 2),
+    "interpolate": lambda x: functional.interpolate(x[0], 8, mode="linear"),
+    "ReflectionPad1d": lambda x: functional.pad(x[0], (1, 1), "reflect"),
+    "ReflectionPad2d": lambda x: functional.pad(x, (1,) * 4, "reflect"),
+    "ReflectionPad3d": lambda x: functional.pad(x, (1,) * 6, "reflect"),
+    "NLLLoss": lambda x: functional.nll_loss(x, zeros(x, 4, 4, 4)),
+    "CTCLoss": lambda x: functional.ctc_loss(x[0], zeros(x, 4, 1) + 1, [4] * 4, [1] * 4),
+    "EmbeddingBag": lambda x: functional.embedding_bag(zeros(x, 2, 2), x[0, 0], mode="max"),
     "put_": lambda x: x.clone().put_(zeros(x, 1), x.new_ones(1)),
     "histc": lambda x: x.detach().histc(),
     "bincount": lambda x: zeros(x, 4).bincount(x.new_ones(4)),
     "median": lambda x: x.median(0).values,
     "nanmedian": lambda x: x.nanmedian(0).values,
-    "grid_sample": lambda x: F.grid_sample(x, x.new_zeros(4, 2, 2, 2), align_corners=False),
+    "grid_sample": lambda x: functional.grid_sample(
+        x, x.new_zeros(4, 2, 2, 2), align_corners=False
+    ),
     "scatter_reduce": lambda x: x.scatter_reduce(0, zeros(x, *x.shape), x, "prod"),
     "kthvalue": lambda x: x.kthvalue(1).values,
 }

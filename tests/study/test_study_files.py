@@ -135,7 +135,15 @@ def test_published_results_belong_to_the_current_study_files(name, root):
 
 
 @pytest.mark.parametrize(
-    "name", ["distilgpt2", "distilgpt2_schedules", "other_models", "replicas", "skewed_data"]
+    "name",
+    [
+        "byzantine_default",
+        "distilgpt2",
+        "distilgpt2_schedules",
+        "other_models",
+        "replicas",
+        "skewed_data",
+    ],
 )
 def test_published_results_belong_to_the_studies_of_the_benchmarks(name, root):
     check_published_results(read_study(root / f"benchmarks/studies/{name}.yaml"), root)

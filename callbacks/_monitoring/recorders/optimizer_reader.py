@@ -10,6 +10,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_sgd._lightning.loops import is_accumulating
+from lightning_sgd._lightning.plugins import unscales_itself
 from lightning_sgd._tensors.samples import batch_size_of, loader_batch_size
 from lightning_sgd.callbacks._monitoring.recorders.recorder import (
     Follower,
@@ -58,7 +59,7 @@ class OptimizerReader(Follower, Generic[T]):
     def after_backward(self, trainer: Trainer) -> None:
         """Read the gradients now if the user's code may clip them, or the strategy replaces them by votes."""
         is_manual = not trainer.lightning_module.automatic_optimization
-        is_early = is_manual or (gives_votes(trainer) and not is_accumulating(trainer))
+        is_early = is_manual or (hooks_get_votes(trainer) and not is_accumulating(trainer))
         if is_early and self.num_steps % self.stride == 0:
             factor = inverse_loss_scale(trainer)
             for index, optimizer in enumerate(trainer.optimizers):
@@ -72,9 +73,7 @@ class OptimizerReader(Follower, Generic[T]):
         if index is None or index in self._stepped or self.num_steps % self.stride:
             return
         if index not in self._staged:
-            # Lightning leaves the unscaling to a fused optimizer.
-            is_scaled = getattr(optimizer, "_step_supports_amp_scaling", False)
-            factor = inverse_loss_scale(trainer) if is_scaled else 1.0
+            factor = inverse_loss_scale(trainer) if unscales_itself(optimizer) else 1.0
             self._staged[index] = self._read(trainer, index, factor)
         self._stepped[index] = self._staged.pop(index), trainer.global_step
 
@@ -110,6 +109,6 @@ def find_short_batch(trainer: Trainer, batch: Any, batch_idx: int) -> ShortBatch
     return None
 
 
-def gives_votes(trainer: Trainer) -> bool:
-    """Return whether optimizers get votes; a check against the protocol would take longer than reading a gradient."""
-    return bool(getattr(trainer.strategy, "gives_votes", False))
+def hooks_get_votes(trainer: Trainer) -> bool:
+    """Return whether the hooks of a step get votes; a protocol would take longer to check than a gradient to read."""
+    return bool(getattr(trainer.strategy, "hooks_get_votes", False))

@@ -11,10 +11,10 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from lightning_sgd._inputs.validation import Words, expect
+from lightning_sgd._tensors.devices import lower_median
 from lightning_sgd._tensors.model_calls import logits_of
 from lightning_sgd.functional.classification import class_logits
 from lightning_sgd.functional.precision import accumulation_dtype
-from lightning_sgd.functional.robust.robust_statistics import lower_median
 
 MARGIN = 4.0
 """Distance from the largest logit to the median one, for a typical clean input, after standardization."""

@@ -38,23 +38,6 @@ def finite_median(rows: Tensor) -> Tensor:
     return torch.cat(parts).view(rows.shape[1:])
 
 
-def lower_median(values: Tensor, dim: int) -> Tensor:
-    """Compute the values of ``nanmedian`` along a dimension, which CUDA rejects in deterministic mode.
-
-    Args:
-        values: Floating-point numbers of any shape.
-        dim: The dimension to remove.
-
-    Example:
-        >>> lower_median(torch.tensor([[4.0, 1.0, torch.nan], [torch.inf, 2.0, 3.0]]), dim=1)
-        tensor([1., 3.])
-    """
-    num_values = (~values.isnan()).sum(dim, keepdim=True)
-    middle = (num_values - 1).clamp(min=0) // 2
-    ascending = values.sort(dim).values  # NaN comes last
-    return ascending.gather(dim, middle).squeeze(dim)
-
-
 def most_frequent(rows: Tensor) -> Tensor:
     """Return the most frequent value of each column, of equally frequent ones the smallest.
 

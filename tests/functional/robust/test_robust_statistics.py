@@ -8,11 +8,11 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from lightning_sgd._tensors.devices import lower_median
 from lightning_sgd.functional.robust import robust_statistics
 from lightning_sgd.functional.robust.robust_statistics import (
     finite_median,
     is_majority,
-    lower_median,
     majority,
     most_frequent,
     worker_momentum,
