@@ -51,7 +51,7 @@ LINES: dict[str, Callable[[], Strategy]] = {
     "Local SGD, H = 1": ours("LocalSGDStrategy", period=1),
     "Local SGD, H = 4": ours("LocalSGDStrategy", period=4),
     "Local SGD, H = 16": ours("LocalSGDStrategy", period=16),
-    "Byzantine, filter": ours("ByzantineStrategy", num_byzantine=1),
+    "Byzantine, filter": ours("ByzantineStrategy", aggregator="filter", num_byzantine=1),
     "stochastic signs": ours("StochasticSignStrategy"),
     "gossip, one peer": ours("GossipPGAStrategy", period=None),
     "gossip, ring": ours("GossipPGAStrategy", topology="ring", period=None),

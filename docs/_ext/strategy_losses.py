@@ -27,7 +27,7 @@ STRATEGIES = {
     ),
     "gossip, compensated": ("gossip_pga", "gossip_pga"),
     "gossip": ("GossipPGAStrategy(lr_compensation=False)", "gossip_pga"),
-    "Byzantine": ("ByzantineStrategy(num_byzantine=1)", "byzantine"),
+    "Byzantine": ('ByzantineStrategy("filter", num_byzantine=1)', "byzantine"),
 }
 """The name and the card, by the setting's name in the study."""
 CARDS = tuple(dict.fromkeys(card for _, card in STRATEGIES.values()))

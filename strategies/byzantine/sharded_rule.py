@@ -149,7 +149,10 @@ class ShardedRule:
             return NoResult(faulty, f"workers {faulty} have gradients that are not finite")
         # The rule drops up to f rows that are not finite by itself; the others are dropped here.
         passed = [i for i in range(len(norms)) if i not in {*missing, *faulty[f:]}]
-        if missing and not self._is_enough(len(passed)):
+        if self.choice is not None and len(faulty) > f:
+            passed = [i for i in passed if i not in faulty]
+            self._follow_workers(len(passed))
+        elif missing and not self._is_enough(len(passed)):
             # Then those without a gradient count among the f that may be faulty, and the rule leaves out their NaN:
             # otherwise one worker that never has a gradient would stop the training.
             if len(missing) + len(faulty) > f:
@@ -164,10 +167,15 @@ class ShardedRule:
     def _follow_workers(self, num_workers: int) -> None:
         if self.choice is None or num_workers == self._num_workers:
             return
-        rule = self.choice.make_rule(num_workers)
-        rule.load_state_dict(self.rule.state_dict())
-        self.rule = rule
+        state = self.rule.state_dict()
+        self.rule = self.choice.make_rule(num_workers)
+        self._load_rule(state)
         self._num_workers = num_workers
+
+    def _load_rule(self, state: dict[str, Any]) -> None:
+        """Restore the state of the rule, unless it is that of another kind, as on another number of workers."""
+        if state.keys() == self.rule.state_dict().keys():
+            self.rule.load_state_dict(state)
 
     def _limited(self, squared_norms: Tensor, dtype: torch.dtype) -> Tensor:
         """Let the rows count as infinite whose inner products could overflow, if the rule needs these."""
@@ -305,7 +313,7 @@ class ShardedRule:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore :meth:`state_dict`."""
-        self.rule.load_state_dict(state["rule"])
+        self._load_rule(state["rule"])
         self.previous = state.get("previous")
 
 

@@ -21,14 +21,14 @@ def test_the_card_summarizes_the_published_runs(lab, root):
     for name, text in lab.tables(results).items():
         published = (root / f"docs/results/{name}.md").read_text("utf-8")
         assert re.fullmatch(re.escape(text) + r"\n(\nlightning-sgd .+ ran on .+\n)?", published)
-    limit = 1.1 * results[lab.Setting(None)]["loss"]
-    ddp = {s: x["loss"] for s, x in results.items() if s.num_byzantine is None and s.fault}
+    limit = 1.1 * results[lab.Setting("ddp")]["loss"]
+    ddp = {s: x["loss"] for s, x in results.items() if s.strategy == "ddp" and s.fault}
     harmful = [s for s, loss in ddp.items() if loss is None or loss > limit]
     default, tolerant = (
         sum(list(results[lab.Setting(f, s.fault, s.rate)]["named"]) == ["2"] for s in harmful)
-        for f in (0, 1)
+        for f in ("default", "filter")
     )
-    controls = [x for s, x in results.items() if s.num_byzantine is not None and not s.fault]
+    controls = [x for s, x in results.items() if s.strategy != "ddp" and not s.fault]
     assert [x["named"] for x in controls] == [{}] * 20
     assert all(set(x["named"]) <= {"2"} for x in runs)
     card = " ".join((root / "docs/methods/byzantine.md").read_text("utf-8").split())
@@ -42,10 +42,10 @@ def test_the_card_summarizes_the_published_runs(lab, root):
 @pytest.mark.parametrize(
     ("arguments", "named"),
     [
-        ((0, "highest exponent bit", 0.1), ["2"]),
-        ((1, "NaN", 0.1), ["2"]),
-        ((0, "wrong labels", 1.0), ["2"]),
-        ((1, "", 0.0, ("float16", "hard batches", "skewed shards")), []),
+        (("default", "highest exponent bit", 0.1), ["2"]),
+        (("filter", "NaN", 0.1), ["2"]),
+        (("default", "wrong labels", 1.0), ["2"]),
+        (("default", "", 0.0, ("float16", "hard batches", "skewed shards")), []),
     ],
 )
 def test_short_rows_name_the_faulty_rank_alone(lab, arguments, named):

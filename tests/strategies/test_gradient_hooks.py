@@ -24,13 +24,14 @@ from support.sharded_step_training import (
     weights,
 )
 from support.sharding import torchrun
-from support.training import batches, trainer
+from support.training import trainer
 
 from lightning_sgd import (
     ByzantineStrategy,
     LocalSGDStrategy,
     OverlapLocalSGDStrategy,
     ShardedStepStrategy,
+    StochasticSignStrategy,
     TailAveraging,
 )
 
@@ -38,7 +39,11 @@ LIMIT = 0.3
 clip = partial(torch.nn.utils.clip_grad_norm_, max_norm=LIMIT)
 sgd, fused = OPTIMIZERS["SGD"], OPTIMIZERS["AdamW"]
 STRATEGIES = {"sharded": ShardedStepStrategy, "byzantine": partial(ByzantineStrategy, "mean")}
-WARM_UPS = {
+lean = partial(ShardedStepStrategy, full_gradients=False)
+plain = partial(torch.optim.SGD, lr=0.01)
+WITH_LOCAL_GRADIENTS = {
+    "lean": lean,
+    "byzantine": STRATEGIES["byzantine"],
     "local": partial(LocalSGDStrategy, period=1, warmup_steps=1),
     "overlap": partial(OverlapLocalSGDStrategy, period=1, warmup_steps=1),
 }
@@ -89,21 +94,78 @@ class Harmless(Scaled):
         self.clip_gradients(optimizer, LIMIT, "norm")
 
 
-class Manual(BeforeStep):
-    def __init__(self, make, clips_early=False):
+class Manual(Scaled):
+    def __init__(self, make):
         super().__init__(make)
-        self.automatic_optimization, self.clips_early = False, clips_early
+        self.automatic_optimization = False
 
     def training_step(self, batch, batch_idx):
         self.optimizers().zero_grad(set_to_none=False)
         self.manual_backward(super().training_step(batch, batch_idx))
-        if self.clips_early:
-            clip(self.parameters())
+        self.after_backward()
         self.optimizers().step()
+
+    def after_backward(self):
+        clip(self.parameters())
+
+
+class ManualWithHook(BeforeStep, Manual):
+    def after_backward(self):
+        pass
+
+
+class ManualOnly(Scaled):
+    """Has no hooks. It accumulates over the samples of its batch, in passes that are not synchronized but the last."""
+
+    def __init__(self, make):
+        super().__init__(make)
+        self.automatic_optimization = False
+
+    def training_step(self, batch, batch_idx):
+        optimizer = self.optimizers()
+        optimizer.zero_grad()
+        for index in range(4):
+            with optimizer.toggled_model(sync_grad=index == 3):
+                sample = [x[index : index + 1] for x in batch]
+                self.manual_backward(super().training_step(sample, batch_idx) / 4)
+        self.clip_gradients(optimizer, LIMIT, "norm")
+        optimizer.step()
+
+
+class Uneven(Scaled):
+    """Rank 0 makes two backward passes that Lightning sees, and rank 1 one that it does not."""
+
+    def __init__(self, make):
+        super().__init__(make)
+        self.automatic_optimization = False
+
+    def training_step(self, batch, batch_idx):
+        self.optimizers().zero_grad()
+        if self.global_rank:
+            super().training_step(batch, batch_idx).backward()
+        else:
+            for _ in range(2):
+                self.manual_backward(super().training_step(batch, batch_idx) / 2)
+        self.optimizers().step()
+
+
+class Masking(Scaled):
+    """Masks the first row of a weight on all ranks, and the second on rank 1 alone."""
+
+    def on_before_optimizer_step(self, optimizer):
+        self.net[0].weight.grad[: 1 + self.global_rank] = 0
 
 
 class ClippedOverflow(BeforeStep, Overflowing):
     pass
+
+
+EARLY_CLIPPING = {
+    "on_after_backward": AfterBackward,
+    "training_step": Manual,
+    "optimizer_step": InClosure,
+    "InBackward.backward": InBackward,
+}
 
 
 def everything(folder, rank):
@@ -122,14 +184,15 @@ def everything(folder, rank):
     found = {"read": []}
     with torchrun(rank, 2):
         for name, strategy in STRATEGIES.items():
-            for module in (BeforeStep, ByOptimizer, Manual):
+            for module in (BeforeStep, ByOptimizer, ManualWithHook):
                 found[name, module.__name__] = run(module(sgd), strategy)
-        for name, strategy in (STRATEGIES | WARM_UPS).items():
-            found[name, "on_after_backward"] = run(AfterBackward(sgd), strategy, 2)
-            found[name, "training_step"] = run(Manual(sgd, clips_early=True), strategy, 2)
-            found[name, "optimizer_step"] = run(InClosure(sgd), strategy, 2)
-            found[name, "InBackward.backward"] = run(InBackward(sgd), strategy, 2)
-        lean = partial(ShardedStepStrategy, full_gradients=False)
+        for where, make in EARLY_CLIPPING.items():
+            found["sharded", where] = run(make(sgd))
+            for name, strategy in WITH_LOCAL_GRADIENTS.items():
+                found[name, where] = run(make(sgd), strategy, 2)
+        found["accumulated"] = run(ManualOnly(sgd))
+        found["uneven"] = run(Uneven(sgd))
+        found["masked"] = run(Masking(plain), StochasticSignStrategy, 1)
         for module in (BeforeStep, ByOptimizer, Late):
             found["lean", module.__name__] = run(module(sgd), lean, 3)
         rows = partial(ByzantineStrategy, "mean", workers="both")
@@ -163,7 +226,7 @@ def assert_follows(found, key, make=sgd, **settings):
 
 @pytest.mark.ranks
 @pytest.mark.parametrize("strategy", STRATEGIES)
-@pytest.mark.parametrize("module", ["BeforeStep", "ByOptimizer", "Manual"])
+@pytest.mark.parametrize("module", ["BeforeStep", "ByOptimizer", "ManualWithHook"])
 def test_a_hook_clips_the_full_gradient(found, strategy, module):
     assert_follows(found, (strategy, module), clip=clip)
 
@@ -194,10 +257,26 @@ def test_only_user_hooks_cost_an_all_gather(found):
 
 
 @pytest.mark.ranks
-@pytest.mark.parametrize("strategy", STRATEGIES | WARM_UPS)
-@pytest.mark.parametrize(
-    "where", ["on_after_backward", "training_step", "optimizer_step", "InBackward.backward"]
-)
+@pytest.mark.parametrize("where", EARLY_CLIPPING)
+def test_sharded_steps_clip_the_mean_right_after_the_backward_pass(found, where):
+    assert_follows(found, ("sharded", where), clip=clip)
+
+
+@pytest.mark.ranks
+def test_passes_without_synchronization_send_nothing_and_the_mean_is_sent_once(found):
+    assert_follows(found, "accumulated", clip=clip)
+    # Beside the gradients, each step takes two more messages of five integers.
+    assert found[0]["accumulated"]["bytes"] - found[0]["reader"]["bytes"] == NUM_STEPS * 2 * 5 * 8
+
+
+@pytest.mark.ranks
+def test_ranks_may_make_different_backward_passes(found):
+    assert_follows(found, "uneven")
+
+
+@pytest.mark.ranks
+@pytest.mark.parametrize("strategy", WITH_LOCAL_GRADIENTS)
+@pytest.mark.parametrize("where", EARLY_CLIPPING)
 def test_clipping_a_local_gradient_warns_once(found, strategy, where):
     (message,) = (text for of_rank in found for text in of_rank[strategy, where]["said"])
     assert where in message.split(":")[0]
@@ -225,9 +304,13 @@ def test_hooks_that_read_no_gradient_do_not_warn(found, strategy):
     assert_follows(found, (strategy, "Harmless"), clip=clip)
 
 
-def test_a_hook_that_gets_signs_warns(tmp_path):
-    with pytest.warns(UserWarning, match="BeforeStep.on_before_optimizer_step, .* voted signs"):
-        trainer(tmp_path, strategy="stochastic_sign", max_steps=1).fit(BeforeStep(sgd), batches())
+@pytest.mark.ranks
+def test_entries_that_a_hook_masks_on_all_ranks_get_no_vote(found):
+    start = Scaled(sgd).net[0].weight.detach()
+    for of_rank in found:
+        moved = (of_rank["masked"]["weights"]["net.0.weight"] - start).abs()
+        assert not moved[0].any()
+        torch.testing.assert_close(moved[1:], torch.full_like(moved[1:], 0.01))
 
 
 @pytest.mark.ranks

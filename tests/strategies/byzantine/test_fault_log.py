@@ -47,7 +47,7 @@ class Save(Callback):
 @pytest.fixture
 def fit(tmp_path, caplog):
     def run(factor, steps=30, *, scaler=None, callbacks=(), resume=None, workers=4, **settings):
-        strategy = ByzantineStrategy(workers="micro_batch", **settings)
+        strategy = ByzantineStrategy(workers="micro_batch", **{"num_byzantine": 0} | settings)
         scaler = scaler and torch.amp.GradScaler("cpu", **scaler)
         quiet = trainer(tmp_path, strategy=strategy, max_epochs=steps, callbacks=list(callbacks),
                         plugins=scaler and MixedPrecision("16-mixed", "cpu", scaler),
@@ -76,7 +76,7 @@ def by_hand(workers_of, steps=30):
     return -LR * sum(means)
 
 
-@pytest.mark.parametrize("num_byzantine", [0, 1])
+@pytest.mark.parametrize("num_byzantine", [0, 1, "auto"])
 @pytest.mark.parametrize(("value", "kind"), [(NAN, "non-finite"), (1e30, "huge"), (1e3, "huge")])
 def test_a_rare_fault_is_named_with_its_count_and_first_step(fit, value, kind, num_byzantine):
     run = fit(of_worker_2(value, every=6), num_byzantine=num_byzantine)
@@ -130,10 +130,11 @@ ORDINARY = {
 }  # fmt: skip
 
 
+@pytest.mark.parametrize("num_byzantine", [0, "auto"])
 @pytest.mark.parametrize("name", ORDINARY)
-def test_ordinary_runs_accuse_nobody(fit, name):
+def test_ordinary_runs_accuse_nobody(fit, name, num_byzantine):
     factor, settings = ORDINARY[name]
-    run = fit(factor, 36, **settings)
+    run = fit(factor, 36, num_byzantine=num_byzantine, **settings)
     assert "36 steps" in run.said
     assert ACCUSES not in run.warned + run.said
 
@@ -162,6 +163,17 @@ def test_a_worker_that_stays_non_finite_no_longer_skips_steps(fit, every, start,
         in run.said
     )
     assert "A lower loss scale did not help" in run.warned
+
+
+@pytest.mark.parametrize(("cure", "scale"), [(2**9, 2**9), (0, 2**15)])
+def test_by_default_an_overflow_lowers_the_scale_unless_that_is_no_cure(fit, cure, scale):
+    run = fit(
+        lambda t, w, s: NAN if w == 2 and s > cure else 1,
+        scaler={"init_scale": 2.0**16},
+        num_byzantine="auto",
+    )
+    assert run.scale == scale
+    assert (ACCUSES in run.said) == (cure == 0)
 
 
 def test_under_a_scaler_the_error_waits_for_the_same_evidence(fit):
