@@ -73,9 +73,11 @@ def lines(num_ranks: int) -> dict[str, Callable[[], Strategy]]:
     return {
         "DDP": DDPStrategy,
         "DDP, buckets of 1 MB": partial(DDPStrategy, bucket_cap_mb=1),
+        "default": ByzantineStrategy,
+        "cclip": partial(ByzantineStrategy, "cclip"),
         "filter, no overlap": partial(ours, overlap=False),
         "filter, overlap": partial(ours, overlap=True),
-        "filter, default, worker momentum": partial(ours, worker_momentum=0.9),
+        "filter, worker momentum": partial(ours, worker_momentum=0.9),
     }
 
 

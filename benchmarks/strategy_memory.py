@@ -49,6 +49,8 @@ STRATEGIES: dict[str, Callable[[], Any]] = {
     "Overlap": lambda: OverlapLocalSGDStrategy(period=PERIOD),
     "Gossip-PGA": lambda: GossipPGAStrategy(period=PERIOD),
     "Byzantine": ByzantineStrategy,
+    "Byzantine, cclip": lambda: ByzantineStrategy("cclip"),
+    "Byzantine, filter": lambda: ByzantineStrategy("filter"),
     "Local SGD, FSDP2": lambda: LocalSGDStrategy(period=PERIOD, ranks_per_replica=2),
 }
 
@@ -179,6 +181,7 @@ def main() -> None:
     parser.add_argument("--width", type=int, default=1024)
     parser.add_argument("--num-ranks", type=int, default=4)
     parser.add_argument("--saving-ranks", type=int, nargs="+", default=[2, 8])
+    parser.add_argument("--only", default="", help="beginning of the rows to measure beside DDP")
     args = parser.parse_args()
     silence()
     # Freed tensors then return to the system, and cannot hide later allocations.
@@ -189,7 +192,7 @@ def main() -> None:
     titles = "strategy", "training", "above DDP", "above DDP, no validation"
     rows = [table_head(*titles, *saves, "time to save")]
     ddp: list[Peaks] = []
-    for name in STRATEGIES:
+    for name in (name for name in STRATEGIES if name.startswith(("DDP", args.only))):
         peaks = [run(name, args.num_ranks, validates=each) for each in (True, False)]
         peaks += [run(name, n, saves=True) for n in args.saving_ranks]
         ddp = ddp or peaks

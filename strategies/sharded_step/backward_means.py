@@ -28,6 +28,10 @@ class BackwardMeans:
 
     Args:
         is_overridden: Whether the module has a ``backward`` of its own, which may read gradients before it returns.
+
+    Attributes:
+        are_equal: Whether all ranks have the same gradients in this step. They differ after a pass that was not
+            averaged, or after edits that differ between the ranks.
     """
 
     def __init__(
@@ -43,6 +47,7 @@ class BackwardMeans:
         self._names = names
         self._is_overridden = is_overridden
         self._is_blocked = False
+        self.are_equal = False
         self._slices = GradientSlices([], exchange, names)
 
     @contextmanager
@@ -72,16 +77,14 @@ class BackwardMeans:
             self._meet(is_stepping=False, checksum=0)
             self._average()
 
-    def are_equal(self, params: Sequence[Tensor]) -> bool:
-        """Wait until all ranks step, and tell whether they have the same gradients; a collective.
-
-        They differ after a pass that was not averaged, or after edits that differ between the ranks.
-        """
+    def begin_step(self, replica: SlicedReplica) -> None:
+        """Wait until all ranks step, and compare their gradients; this must be the first collective of a step."""
         while True:
-            said = self._meet(is_stepping=True, checksum=_checksum(params))
+            said = self._meet(is_stepping=True, checksum=_checksum(replica.trained))
             if all(is_stepping for is_stepping, _ in said):
-                return len({checksum for _, checksum in said}) == 1
+                break
             self._average()
+        self.are_equal = len({checksum for _, checksum in said}) == 1
 
     @property
     def _step(self) -> int:

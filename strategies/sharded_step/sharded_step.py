@@ -208,6 +208,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
             is_overridden = bool(user_hooks(trainer, ["backward"]))
             means = BackwardMeans(self._sliced, exchange, names, is_overridden=is_overridden)
             patches.wrap(plugin, "backward", means.backward)
+            self._phases.join(Phase.GRADIENTS_READY, means.begin_step)
             self._backward_means = means
         if self._gathers:
             return
@@ -257,7 +258,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         if not isinstance(replica, SlicedReplica):
             return
         if self._backward_means is not None:
-            replica.gather_gradients(is_averaged=self._backward_means.are_equal(replica.trained))
+            replica.gather_gradients(is_averaged=self._backward_means.are_equal)
         elif self._gathers:
             replica.gather_gradients()
         else:

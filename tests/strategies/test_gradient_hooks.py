@@ -125,7 +125,7 @@ class ManualOnly(Scaled):
         optimizer = self.optimizers()
         optimizer.zero_grad()
         for index in range(4):
-            with optimizer.toggled_model(sync_grad=index == 3):
+            with optimizer.toggle_model(sync_grad=index == 3):
                 sample = [x[index : index + 1] for x in batch]
                 self.manual_backward(super().training_step(sample, batch_idx) / 4)
         self.clip_gradients(optimizer, LIMIT, "norm")

@@ -128,6 +128,7 @@ def test_a_resumed_run_keeps_the_saved_rule_and_saves_it_again(total_step, tmp_p
     assert saved["rule_choice"] == {"aggregator": "filter", "num_byzantine": None}
 
 
+@pytest.mark.filterwarnings("ignore:Be aware that when using `ckpt_path`")
 @pytest.mark.parametrize(("before", "after"), [(4, 2), (2, 4)])
 def test_the_default_resumes_with_the_rule_for_its_number_of_workers(
     total_step, tmp_path, before, after
