@@ -16,40 +16,40 @@ methods:
     overrides: {trainer.strategy.aggregator: mean}
   Default:
     control: Mean
-  Sign flip:
+  Default, sign flip:
     control: Default
     overrides: &sign_flip
       trainer.strategy.attack: SignFlip
       trainer.strategy.byzantine_ranks: [4]
-  IPM:
+  Default, IPM:
     control: Default
     overrides: &ipm
       trainer.strategy.attack: {class_path: IPM, init_args: {epsilon: 5}}
       trainer.strategy.byzantine_ranks: [4]
-  ALIE:
+  Default, ALIE:
     control: Default
     overrides: &alie {<<: *sign_flip, trainer.strategy.attack: ALIE}
-  Min-max:
+  Default, min-max:
     control: Default
     overrides: &min_max {<<: *sign_flip, trainer.strategy.attack: MinMax}
-  Mimic:
+  Default, mimic:
     control: Default
     overrides: &mimic {<<: *sign_flip, trainer.strategy.attack: Mimic}
-  Gaussian:
+  Default, Gaussian:
     control: Default
     overrides: &gaussian {<<: *sign_flip, trainer.strategy.attack: GaussianAttack}
-  Constant:
+  Default, constant:
     control: Default
     overrides:
       trainer.strategy.attack: {class_path: ConstantAttack, init_args: {value: 0.1}}
       trainer.strategy.byzantine_ranks: [4]
-  NaN:
+  Default, NaN:
     control: Default
     overrides: {<<: *sign_flip, trainer.strategy.attack: NonFinite}
-  Bit flip:
+  Default, bit flip:
     control: Default
     overrides: {<<: *sign_flip, trainer.strategy.attack: BitFlip}
-  Label flip:
+  Default, label flip:
     control: Default
     overrides:
       trainer.callbacks+: lightning_sgd.study.data.FlipLastWorker
@@ -68,27 +68,27 @@ methods:
   Non-IID default:
     control: Non-IID mean
     overrides: *non_iid
-  Non-IID, sign flip:
+  Non-IID default, sign flip:
     like: Non-IID default
     control: Non-IID default
     overrides: {<<: *sign_flip, trainer.strategy.byzantine_ranks: &two [8, 9]}
-  Non-IID, IPM:
+  Non-IID default, IPM:
     like: Non-IID default
     control: Non-IID default
     overrides: {<<: *ipm, trainer.strategy.byzantine_ranks: *two}
-  Non-IID, ALIE:
+  Non-IID default, ALIE:
     like: Non-IID default
     control: Non-IID default
     overrides: {<<: *alie, trainer.strategy.byzantine_ranks: *two}
-  Non-IID, min-max:
+  Non-IID default, min-max:
     like: Non-IID default
     control: Non-IID default
     overrides: {<<: *min_max, trainer.strategy.byzantine_ranks: *two}
-  Non-IID, mimic:
+  Non-IID default, mimic:
     like: Non-IID default
     control: Non-IID default
     overrides: {<<: *mimic, trainer.strategy.byzantine_ranks: *two}
-  Non-IID, Gaussian:
+  Non-IID default, Gaussian:
     like: Non-IID default
     control: Non-IID default
     overrides: {<<: *gaussian, trainer.strategy.byzantine_ranks: *two}

@@ -55,12 +55,13 @@ def _goals(folder: Path) -> Iterator[Goal]:
 
     yield from _network(folder, results)
     yield _faulty_rank(folder)
-    rule, mean = (-results("byzantine", worst_attack(name)) for name in ("Filter", "Mean"))
+    rule = -results("byzantine_default", worst_attack("Default"))
+    mean = -results("byzantine", worst_attack("Mean"))
     yield Goal(
         "Survive a faulty worker",
         "[`ByzantineStrategy`](methods/byzantine.md)",
         f"Loses {rule:.1f} points under the worst of ten attacks on IID data, where the mean gradient loses {mean:.0f}",
-        f"{points('byzantine', 'Filter', 'Mean')} points without an attack",
+        f"{points('byzantine_default', 'Default', 'Mean')} points without an attack",
     )
     yield _collapse(folder)
     yield _labels(folder)

@@ -24,16 +24,15 @@ def test_the_card_summarizes_the_published_runs(lab, root):
     limit = 1.1 * results[lab.Setting("ddp")]["loss"]
     ddp = {s: x["loss"] for s, x in results.items() if s.strategy == "ddp" and s.fault}
     harmful = [s for s, loss in ddp.items() if loss is None or loss > limit]
-    default, tolerant = (
-        sum(list(results[lab.Setting(f, s.fault, s.rate)]["named"]) == ["2"] for s in harmful)
-        for f in ("default", "filter")
-    )
+    for name in ("default", "filter"):
+        named = [list(results[lab.Setting(name, s.fault, s.rate)]["named"]) for s in harmful]
+        assert named == [["2"]] * len(harmful)
     controls = [x for s, x in results.items() if s.strategy != "ddp" and not s.fault]
     assert [x["named"] for x in controls] == [{}] * 20
     assert all(set(x["named"]) <= {"2"} for x in runs)
     card = " ".join((root / "docs/methods/byzantine.md").read_text("utf-8").split())
     assert f"Of {len(ddp)} faults planted on one of four ranks, {len(harmful)} raised" in card
-    assert f"named in {default} of these at the defaults, and in all {tolerant} with" in card
+    assert f"At the defaults, the rank was named in {len(harmful)} of these" in card
 
 
 @pytest.mark.ranks

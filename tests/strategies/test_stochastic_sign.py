@@ -341,7 +341,6 @@ def test_clipping_one_by_one_needs_micro_batches(tmp_path):
         ("sto", torch.optim.RMSprop, {}, "RMSprop gets signs in place of gradients"),
         ("sto", lightning_sgd.SignProx, {}, "SignProx gets signs in place of gradients"),
         ("sign", torch.optim.SGD, {"workers": "both"}, "`workers` = 'both' has no effect with one"),
-        # 49 weights: the outcome of a vote has the length 7.
     ],
 )
 def test_what_is_made_for_gradients_is_named(tmp_path, compressor, optimizer, settings, message):
