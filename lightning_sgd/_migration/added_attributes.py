@@ -82,6 +82,7 @@ from lightning_sgd.strategies.byzantine.byzantine import ByzantineStrategy
 from lightning_sgd.strategies.byzantine.dropped_gradients import DroppedGradients
 from lightning_sgd.strategies.byzantine.fault_log import FaultLog
 from lightning_sgd.strategies.byzantine.rule_choice import RuleChoice
+from lightning_sgd.strategies.stochastic_sign.compressors import DPSign
 from lightning_sgd.strategies.stochastic_sign.privacy_ledger import PrivacyLedger
 from lightning_sgd.strategies.stochastic_sign.zeroed_entries import ZeroedEntries
 
@@ -227,6 +228,7 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "_choice": attrgetter("_arguments"),
     },
     CommonModel: {"blends": lambda old: BlendCheck(vars(old)["_named_buffers"])},
+    DPSign: {"ledger": lambda _: PrivacyLedger()},
     DroppedGradients: {
         "_faults": lambda old: FaultLog(vars(old)["_num_byzantine"], 0.0),
         "_warned": lambda _: set(),
@@ -278,10 +280,7 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "_is_needed": lambda _: bool,
         "_num_fragments": 1,
     },
-    StochasticSignStrategy: {
-        "_privacy": lambda _: PrivacyLedger(),
-        "_zeroed": lambda _: ZeroedEntries(None),
-    },
+    StochasticSignStrategy: {"_zeroed": lambda _: ZeroedEntries(None)},
     TrafficLog: {"payload": lambda _: Payload(nn.Module())},
     UnwrappedStrategy: {
         "_base_class": lambda old: matching(old.accelerator, DDPStrategy),

@@ -36,6 +36,7 @@ from lightning_sgd.functional.optim.signprox import (
 )
 from lightning_sgd.functional.robust.stacked_rows import column_blocks
 from lightning_sgd.strategies._equal.gradient_replica import GradientReplica
+from lightning_sgd.strategies.stochastic_sign.privacy_ledger import PrivacyLedger
 
 WidthRule: TypeAlias = Literal["rms", "max"]
 ProtectedUnit: TypeAlias = Literal["worker", "micro_batch"]
@@ -92,11 +93,6 @@ class SignCompressor(ABC):
 
     def finish(self, replica: GradientReplica) -> None:  # noqa: B027
         """Correct the parameters after the step, identically on all ranks."""
-
-    @property
-    def privacy_cost(self) -> float:
-        """The square of the sensitivity over the Gaussian noise [(Δ₂/σ)²], which adds up over the votes."""
-        return math.inf
 
     def spent(self, num_steps: float) -> float | None:
         """Return the privacy budget [ε] spent over the given number of steps, if the signs are private."""
@@ -297,7 +293,7 @@ class DPSign(SignCompressor):
     Each worker's gradient is clipped to the norm ``clip`` [C] and gets noise with the standard deviation σ of the
     Gaussian mechanism. Taking signs preserves the guarantee. It holds for each message (local differential privacy), so
     other ranks need not be trusted, and the noise is accordingly large. T steps compose to a single release with noise
-    σ/√T. The strategy keeps the total over all its calls of ``fit``, and over the checkpoints that they resume.
+    σ/√T. The object keeps the total over all runs that use it, and over the checkpoints that they resume.
 
     By default all data of a worker is protected. Protecting single samples takes k times less noise relative to the
     gradient: with ``unit="micro_batch"``, a rank's k micro-batch gradients are clipped separately, and their sum gets
@@ -342,6 +338,7 @@ class DPSign(SignCompressor):
         self.sigma = gaussian_sigma(epsilon, delta, 2 * clip, calibration)
         self.epsilon, self.delta, self.clip = epsilon, delta, clip
         self.adds_micro_batches = unit == "micro_batch"
+        self.ledger = PrivacyLedger()
 
     def __repr__(self) -> str:
         unit = ", unit='micro_batch'" if self.adds_micro_batches else ""
@@ -365,7 +362,7 @@ class DPSign(SignCompressor):
 
     @property
     def privacy_cost(self) -> float:
-        """The square of the sensitivity over the noise [(Δ₂/σ)²]."""
+        """The square of the sensitivity over the noise [(Δ₂/σ)²], which adds up over the votes."""
         return (2 * self.clip / self.sigma) ** 2
 
     def spent(self, num_steps: float) -> float:

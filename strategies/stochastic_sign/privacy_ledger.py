@@ -1,4 +1,4 @@
-"""The running total of the privacy that a strategy's votes have spent."""
+"""The running total of the privacy that a compressor's votes have spent."""
 
 from __future__ import annotations
 
@@ -9,13 +9,14 @@ from multiprocessing.context import get_spawning_popen
 from typing import Any
 
 from lightning_sgd._run.worker_results import WorkerResults
+from lightning_sgd.strategies._checkpoints.contents import KEY
 from lightning_sgd.strategies._comm.collectives import Collectives
 
 ASSUMED = "assumed"
 """Entry for the votes of a checkpoint that predates the ledger."""
 
 WITHOUT_NOISE = "without noise"
-"""Entry for the votes of a compressor that is not private."""
+"""Entry for the votes of a checkpoint whose compressor was not private."""
 
 
 class PrivacyLedger:
@@ -42,7 +43,7 @@ class PrivacyLedger:
 
     def begin(self, exchange: Collectives | None) -> None:
         """Open the entry of a run, and read what earlier ones have spent in other processes; a collective."""
-        self.merge(self._worker_results.peek() or {})
+        self._merge(self._worker_results.peek() or {})
         number = secrets.randbits(63)  # which no seed repeats
         self._fit = str(number if exchange is None else exchange.gather_numbers([number])[0][0])
 
@@ -53,17 +54,26 @@ class PrivacyLedger:
             cost: Its (Δ₂/σ)².
             is_reported: Whether a forked or spawned rank leaves the total for the next run, even if this one fails.
         """
-        if math.isinf(cost):
-            self._costs[WITHOUT_NOISE] = cost
-            return
         self._costs[self._fit] = self._costs.get(self._fit, 0.0) + cost
         if is_reported:
             self._worker_results.leave(self._costs)
 
-    def merge(self, costs: Mapping[str, float]) -> None:
+    def _merge(self, costs: Mapping[str, float]) -> None:
         """Add what :meth:`state_dict` has returned; of one run, the later state counts."""
         for entry, cost in costs.items():
             self._costs[entry] = max(cost, self._costs.get(entry, 0.0))
+
+    def resume(self, checkpoint: Mapping[str, Any], cost: float) -> None:
+        """Add the votes of the run that wrote a checkpoint, at ``cost`` each if it did not record theirs."""
+        shared = checkpoint.get(KEY, {}).get("shared", {})
+        if "votes" not in shared or not checkpoint["global_step"]:
+            return
+        if "privacy" not in shared:
+            self._merge({ASSUMED: checkpoint["global_step"] * cost})
+        elif shared["privacy"] is None:
+            self._merge({WITHOUT_NOISE: math.inf})
+        else:
+            self._merge(shared["privacy"])
 
     def state_dict(self) -> dict[str, float]:
         """Return the cost of each run."""
@@ -73,7 +83,7 @@ class PrivacyLedger:
         """Let a spawned rank report back. Any other copy continues from the present total, with a file of its own."""
         if get_spawning_popen() is not None:
             return vars(self)
-        self.merge(self._worker_results.peek() or {})
+        self._merge(self._worker_results.peek() or {})
         return {"_costs": self._costs, "_fit": self._fit}
 
     def __setstate__(self, state: dict[str, Any]) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Mapping
 from datetime import timedelta
 from functools import partial
@@ -26,7 +25,6 @@ from lightning_sgd._run.finding import Finding, with_caveat, with_details
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.flat_buffers import carry_over, spans
 from lightning_sgd.functional.distributed.stochastic_sign import common_widths, exceeds_noise
-from lightning_sgd.strategies._checkpoints.contents import KEY
 from lightning_sgd.strategies._comm.collectives import Purpose
 from lightning_sgd.strategies._comm.fingerprints import short_hash
 from lightning_sgd.strategies._core.unwrapped import InitialWeights, StartMethod
@@ -40,12 +38,13 @@ from lightning_sgd.strategies._equal.gradient_replica import GradientReplica
 from lightning_sgd.strategies._guards.reload_watch import ReloadWatch
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 from lightning_sgd.strategies.stochastic_sign.compressors import (
+    DPSign,
     SignCompressor,
     StoSign,
     get_compressor,
 )
 from lightning_sgd.strategies.stochastic_sign.noise_widths import NoiseWidths, measure_sizes
-from lightning_sgd.strategies.stochastic_sign.privacy_ledger import ASSUMED, PrivacyLedger
+from lightning_sgd.strategies.stochastic_sign.privacy_ledger import PrivacyLedger
 from lightning_sgd.strategies.stochastic_sign.requirements import (
     refuse_leaks,
     refuse_missing_rows,
@@ -215,7 +214,6 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         self._found: dict[str, float] = {}
         self._logged_shares: dict[str, float] = {}
         self._zeroed = ZeroedEntries(None)
-        self._privacy = PrivacyLedger()
 
     def describe(self) -> str:
         """Describe how gradients are compressed and aggregated."""
@@ -258,15 +256,16 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         """Whether ``on_before_optimizer_step`` follows the vote, because a rank has no single gradient to show it."""
         return self.workers != "rank"
 
+    @property
+    def _ledger(self) -> PrivacyLedger | None:
+        return self.compressor.ledger if isinstance(self.compressor, DPSign) else None
+
     # Set-up.
 
     def choose(self, checkpoint: Mapping[str, Any] | None) -> None:
         """Add the privacy that the run of a checkpoint has spent, whatever else of it is restored."""
-        shared = {} if checkpoint is None else checkpoint.get(KEY, {}).get("shared", {})
-        if "privacy" in shared:
-            self._privacy.merge(shared["privacy"])
-        elif "votes" in shared and checkpoint is not None and checkpoint["global_step"]:
-            self._privacy.merge({ASSUMED: checkpoint["global_step"] * self.compressor.privacy_cost})
+        if checkpoint is not None and isinstance(self.compressor, DPSign):
+            self.compressor.ledger.resume(checkpoint, self.compressor.privacy_cost)
 
     def begin(self) -> None:
         """Create a vote for each optimizer."""
@@ -289,8 +288,8 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         self._found, self._logged_shares = {}, {}
         self._zeroed = ZeroedEntries(self.exchange)
         self._worker_hooks = self._make_worker_hooks()
-        if self.compressor.is_private:
-            self._privacy.begin(self.exchange)
+        if self._ledger is not None:
+            self._ledger.begin(self.exchange)
 
     def _make_worker_hooks(self) -> RankHooks | MicroBatchClipping:
         if self.hooks_get_votes:
@@ -360,7 +359,10 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         return self._worker_hooks.run(replica, factor)
 
     def _combine(self, replica: GradientReplica, rows: Tensor) -> tuple[Tensor | None, list[bool]]:
-        self._privacy.spend(self.compressor.privacy_cost, is_reported=self.local_rank == 0)
+        if isinstance(self.compressor, DPSign):
+            self.compressor.ledger.spend(
+                self.compressor.privacy_cost, is_reported=self.local_rank == 0
+            )
         is_moving = self._zeroed.find_moving(rows[0], replica.num_steps)
         result, used = self._vote(replica, rows)
         if result is not None and is_moving is not None:
@@ -548,8 +550,8 @@ class StochasticSignStrategy(GradientAggregationStrategy):
     @property
     def _num_votes(self) -> float:
         """The votes so far; of private ones, as many at the present noise as reveal as much."""
-        if math.isfinite(cost := self.compressor.privacy_cost):
-            return self._privacy.total / cost
+        if isinstance(self.compressor, DPSign):
+            return self.compressor.ledger.total / self.compressor.privacy_cost
         return sum(replica.num_steps for replica in self.replicas)
 
     @torch.no_grad()
@@ -561,7 +563,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
     def _make_findings(self) -> list[Finding]:
         traffic = with_details(self._traffic_log.finding(), self._say_shares())
         conclusion = self.compressor.conclude(self._num_votes)
-        if self._privacy.has_assumed and self.compressor.is_private:
+        if self._ledger is not None and self._ledger.has_assumed:
             conclusion += (
                 " That assumes the same noise before the checkpoint, which did not record it."
             )
@@ -608,7 +610,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
             "votes": votes,
             "widths": [widths.values for widths in self._widths],
             "is_masked": self._zeroed.is_masked,
-            "privacy": self._privacy.state_dict(),
+            "privacy": None if self._ledger is None else self._ledger.state_dict(),
         }
 
     def load_shared_state(self, state: dict[str, Any]) -> None:

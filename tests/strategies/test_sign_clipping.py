@@ -156,6 +156,12 @@ def test_further_fits_count_every_vote_once(tmp_path):
         assert_budget(strategy, (strategy, total))
 
 
+def test_a_compressor_counts_the_runs_of_all_its_strategies(tmp_path):
+    fit(tmp_path, first := private(1.0))
+    fit(tmp_path, second := StochasticSignStrategy(first.compressor))
+    assert_budget(second, (first, 14))
+
+
 @pytest.mark.parametrize("clone", [copy.deepcopy, lambda x: pickle.loads(pickle.dumps(x))])
 def test_copies_of_a_strategy_count_apart(tmp_path, clone):
     template = private(1.0)

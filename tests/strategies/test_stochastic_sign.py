@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import math
 import re
 from functools import partial
@@ -302,6 +303,9 @@ def test_private_signs_say_how_private_they_are(tmp_path):
     logged = run.ranks[0]["metrics"]
     assert logged[0]["stochastic_sign/epsilon"] == pytest.approx(0.5)
     assert logged[-1]["stochastic_sign/epsilon"] == pytest.approx(epsilon, rel=0.01)
+    # The compressor of this process learns what the forked ranks have spent.
+    ledger = copy.deepcopy(of.compressor).ledger
+    assert ledger.total == pytest.approx(NUM_BATCHES * (2 / of.compressor.sigma) ** 2)
 
 
 @pytest.mark.ranks
