@@ -52,6 +52,7 @@ from lightning_sgd.strategies.byzantine.bucket_scatter import (
 )
 from lightning_sgd.strategies.byzantine.dropped_gradients import DroppedGradients
 from lightning_sgd.strategies.byzantine.fault_log import Evidence, FaultLog
+from lightning_sgd.strategies.byzantine.kept_statistics import KeptStatistics
 from lightning_sgd.strategies.byzantine.robust_reduce import RobustReduce
 from lightning_sgd.strategies.byzantine.rule_choice import RuleChoice, tolerated_faults
 from lightning_sgd.strategies.byzantine.shard_audit import ShardAudit
@@ -158,6 +159,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
 
     own_keys = ("momenta",)
     robust_metrics = False
+    _statistics: KeptStatistics | None = None
 
     metric_keys: ClassVar[tuple[str, ...]] = (
         "comm/bytes_per_step",
@@ -401,6 +403,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
                 f"workers='rank', automatic optimization, and {3 * PIECE // 2} parameters per rank or more."
             )
         super().on_train_start()
+        self._statistics = KeptStatistics(self._module)
         if self.workers == "rank" or self._choice.follows_workers:
             return
         batches, k = self._trainer.num_training_batches, self._accumulation
@@ -421,7 +424,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
 
     def teardown(self) -> None:
         """Free the buffers."""
-        self._overlapped = None
+        self._overlapped = self._statistics = None
         super().teardown()
 
     # Training.
@@ -480,16 +483,24 @@ class ByzantineStrategy(GradientAggregationStrategy):
             attack.mean, attack.direction = moved(attack.mean), moved(attack.direction)
 
     def before_update(self, optimizer: Optimizer) -> None:
-        """Drop a gradient that no rule has seen, unless it is finite. A GradScaler skips that step itself."""
-        if self.needs_gradients or self.has_scaler:
-            return
+        """Keep a batch that is not finite out of the weights and the running statistics."""
+        if self.needs_gradients:
+            is_suspect = any(report.faulty for report in self.reports)
+        else:  # no rule has seen the gradient, and a GradScaler skips the step itself
+            is_suspect = self.has_scaler or self._drop_unless_finite(optimizer)
+        if self._statistics is not None:
+            self._statistics.update(is_suspect=is_suspect)
+
+    def _drop_unless_finite(self, optimizer: Optimizer) -> bool:
+        """Return whether the gradient of a single worker was dropped."""
         params = [param for group in optimizer.param_groups for param in group["params"]]
         if are_finite([param.grad for param in params if param.grad is not None]):
             self._drop_warnings.note_step()
-            return
+            return False
         self._skip_lone_step(self._trainer.global_step)
         for param in params:
             param.grad = None
+        return True
 
     def _skip_lone_step(self, step: int) -> None:
         remedy = "Check the batch, or set nonfinite='drop' to skip such steps."

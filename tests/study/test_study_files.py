@@ -138,6 +138,7 @@ def test_published_results_belong_to_the_current_study_files(name, root):
     "name",
     [
         "byzantine_default",
+        "byzantine_healthy",
         "distilgpt2",
         "distilgpt2_schedules",
         "other_models",

@@ -11,7 +11,7 @@ import torch
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.callbacks import GradientAccumulationScheduler, ModelCheckpoint
 from scipy.spatial.distance import cdist
-from support.training import trainer
+from support.training import NormalizedRegression, batches, loss_of, trainer
 from torch.utils.data import DataLoader
 
 from lightning_sgd import ByzantineStrategy, CenteredClipping, TrimmedMean
@@ -176,6 +176,24 @@ def test_a_single_worker_skips_a_step_that_is_not_finite(total_step, value, beta
         found = total_step([1, value, 1], 1, strategy=ByzantineStrategy(worker_momentum=beta))
     first = (1 - beta) * ROWS[0]
     torch.testing.assert_close(found, first + beta * first + (1 - beta) * ROWS[2])
+
+
+def test_a_dropped_batch_leaves_no_trace_in_weights_or_running_statistics(tmp_path):
+    make = partial(torch.optim.AdamW, lr=0.01)
+    module, expected = NormalizedRegression(make), NormalizedRegression(make)
+    clean = list(batches())
+    optimizer = expected.configure_optimizers()
+    for batch in clean:
+        optimizer.zero_grad()
+        loss_of(expected.net, batch).backward()
+        optimizer.step()
+    broken = [math.nan * part for part in clean[0]]
+    loader = DataLoader([broken, *clean[:3], broken, *clean[3:]], batch_size=None)
+    running = trainer(tmp_path, strategy="byzantine", max_epochs=1, use_distributed_sampler=False)
+    with pytest.warns(UserWarning, match="is skipped"):
+        running.fit(module, loader)
+    expected.net[1].num_batches_tracked += 2
+    torch.testing.assert_close(module.state_dict(), expected.state_dict())
 
 
 def test_a_single_worker_raises_if_asked_to_or_if_no_step_is_finite(total_step):
