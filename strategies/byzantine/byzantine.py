@@ -200,7 +200,8 @@ class ByzantineStrategy(GradientAggregationStrategy):
             ranks_per_replica=ranks_per_replica,
         )
         self._set_checkpoint_format(save_distributed_checkpoint)
-        self._arguments = self._choice = RuleChoice(aggregator, num_byzantine)
+        self._arguments = RuleChoice(aggregator, num_byzantine)
+        self._choice = self._arguments  # of this run, which may continue that of a checkpoint
         self.rule = self._choice.make_rule(1)  # for its errors; `choose` knows the workers
         remedy = "Try 0.9, or 0 to disable it."
         expect(0 <= worker_momentum < 1, "worker_momentum", "in [0, 1)", worker_momentum, remedy)
@@ -340,10 +341,11 @@ class ByzantineStrategy(GradientAggregationStrategy):
     def _exceeds_theory(self) -> bool:
         """Whether the user expects a quarter of the workers to be faulty, and not just what the default tolerates."""
         f = self.rule.num_byzantine
-        is_default_rule = self._choice.aggregator == "auto" and f <= tolerated_faults(
-            self.num_workers
-        )
-        return 4 * f >= self.num_workers and not (self._choice.follows_workers or is_default_rule)
+        if self._choice.follows_workers:
+            return False
+        if self._choice.aggregator == "auto":
+            return f > tolerated_faults(self.num_workers)
+        return 4 * f >= self.num_workers
 
     def _gather_places(self) -> list[str]:
         """Name each replica with its host and device; this is a collective."""
@@ -424,7 +426,8 @@ class ByzantineStrategy(GradientAggregationStrategy):
 
     def teardown(self) -> None:
         """Free the buffers."""
-        self._overlapped = self._statistics = None
+        self._overlapped = None
+        self._statistics = None
         super().teardown()
 
     # Training.

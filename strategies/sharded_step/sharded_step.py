@@ -186,7 +186,8 @@ class ShardedStepStrategy(EqualReplicasStrategy):
             else SlicedReplica(index, optimizer, exchange, names)
             for index, optimizer in enumerate(self.optimizers)
         ]
-        self._reads = self._backward_means = None
+        self._reads = None
+        self._backward_means = None
         if exchange is not None:
             self._phases.join(Phase.BEFORE_UPDATE, self._cut_gradients)
             self._provide_gradients(exchange, names)

@@ -44,7 +44,6 @@ from lightning_sgd.strategies.stochastic_sign.compressors import (
     get_compressor,
 )
 from lightning_sgd.strategies.stochastic_sign.noise_widths import NoiseWidths, measure_sizes
-from lightning_sgd.strategies.stochastic_sign.privacy_ledger import PrivacyLedger
 from lightning_sgd.strategies.stochastic_sign.requirements import (
     refuse_leaks,
     refuse_missing_rows,
@@ -257,15 +256,16 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         return self.workers != "rank"
 
     @property
-    def _ledger(self) -> PrivacyLedger | None:
-        return self.compressor.ledger if isinstance(self.compressor, DPSign) else None
+    def _private(self) -> DPSign | None:
+        """The compressor, if it keeps a privacy budget."""
+        return self.compressor if isinstance(self.compressor, DPSign) else None
 
     # Set-up.
 
     def choose(self, checkpoint: Mapping[str, Any] | None) -> None:
         """Add the privacy that the run of a checkpoint has spent, whatever else of it is restored."""
-        if checkpoint is not None and isinstance(self.compressor, DPSign):
-            self.compressor.ledger.resume(checkpoint, self.compressor.privacy_cost)
+        if checkpoint is not None and self._private is not None:
+            self._private.ledger.resume(checkpoint, self._private.privacy_cost)
 
     def begin(self) -> None:
         """Create a vote for each optimizer."""
@@ -288,8 +288,8 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         self._found, self._logged_shares = {}, {}
         self._zeroed = ZeroedEntries(self.exchange)
         self._worker_hooks = self._make_worker_hooks()
-        if self._ledger is not None:
-            self._ledger.begin(self.exchange)
+        if self._private is not None:
+            self._private.ledger.begin(self.exchange)
 
     def _make_worker_hooks(self) -> RankHooks | MicroBatchClipping:
         if self.hooks_get_votes:
@@ -359,10 +359,8 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         return self._worker_hooks.run(replica, factor)
 
     def _combine(self, replica: GradientReplica, rows: Tensor) -> tuple[Tensor | None, list[bool]]:
-        if isinstance(self.compressor, DPSign):
-            self.compressor.ledger.spend(
-                self.compressor.privacy_cost, is_reported=self.local_rank == 0
-            )
+        if (private := self._private) is not None:
+            private.ledger.spend(private.privacy_cost, is_reported=self.local_rank == 0)
         is_moving = self._zeroed.find_moving(rows[0], replica.num_steps)
         result, used = self._vote(replica, rows)
         if result is not None and is_moving is not None:
@@ -550,8 +548,8 @@ class StochasticSignStrategy(GradientAggregationStrategy):
     @property
     def _num_votes(self) -> float:
         """The votes so far; of private ones, as many at the present noise as reveal as much."""
-        if isinstance(self.compressor, DPSign):
-            return self.compressor.ledger.total / self.compressor.privacy_cost
+        if self._private is not None:
+            return self._private.ledger.total / self._private.privacy_cost
         return sum(replica.num_steps for replica in self.replicas)
 
     @torch.no_grad()
@@ -563,10 +561,8 @@ class StochasticSignStrategy(GradientAggregationStrategy):
     def _make_findings(self) -> list[Finding]:
         traffic = with_details(self._traffic_log.finding(), self._say_shares())
         conclusion = self.compressor.conclude(self._num_votes)
-        if self._ledger is not None and self._ledger.has_assumed:
-            conclusion += (
-                " That assumes the same noise before the checkpoint, which did not record it."
-            )
+        if self._private is not None and self._private.ledger.has_assumed:
+            conclusion += " That assumes the same noise before the checkpoint, which has no total."
         return [with_caveat(traffic, conclusion)]
 
     def _say_shares(self) -> str:
@@ -610,7 +606,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
             "votes": votes,
             "widths": [widths.values for widths in self._widths],
             "is_masked": self._zeroed.is_masked,
-            "privacy": None if self._ledger is None else self._ledger.state_dict(),
+            "privacy": None if self._private is None else self._private.ledger.state_dict(),
         }
 
     def load_shared_state(self, state: dict[str, Any]) -> None:

@@ -28,44 +28,40 @@ class ZeroedEntries:
 
     @contextmanager
     def watch(self, params: Sequence[Tensor], step: int) -> Iterator[None]:
-        """Count the entries that are not zero before and after the hooks; a collective."""
+        """Look for entries that the hooks set to zero, until there are any; a collective."""
         if self.is_masked:
             yield
             return
-        before = _count_nonzero(params)
+        before = _sizable_entries(params)
         yield
-        after = _count_nonzero(params)
         # A gradient that was set to `None` needs no mask, since the optimizer skips it.
-        has_fewer = [after[param] < count for param, count in before.items() if param in after]
-        self.is_masked = bool(has_fewer) and bool(torch.stack(has_fewer).any())
+        zeroed = [(was & (x.grad == 0)).any() for x, was in before.items() if x.grad is not None]
+        self.is_masked = bool(zeroed) and bool(torch.stack(zeroed).any())
         if self._exchange is not None:
-            self.is_masked = any(
-                self._exchange.gather_hashes(int(self.is_masked), Purpose.GRADIENTS, step)
-            )
+            said = self._exchange.gather_hashes(int(self.is_masked), Purpose.GRADIENTS, step)
+            self.is_masked = any(said)
 
     def find_moving(self, row: Tensor, step: int) -> Tensor | None:
         """Return which entries of a gradient are not zero on some rank, or ``None`` without masks; a collective."""
         if not self.is_masked:
             return None
         is_moving = row.abs() > 0  # not for NaN, which has no vote
-        if self._exchange is None:
+        if (exchange := self._exchange) is None:
             return is_moving
         bits = pack_signs(is_moving)
-        sent = pad(bits, (0, -len(bits) % self._exchange.num_ranks)).view(
-            self._exchange.num_ranks, -1
-        )
+        sent = pad(bits, (0, -len(bits) % exchange.num_ranks)).view(exchange.num_ranks, -1)
         received = torch.empty_like(sent)
         messages = dict(enumerate(sent)), dict(enumerate(received))
-        self._exchange.all_to_all(*messages, [], Purpose.GRADIENTS, step, layout=len(row))
-        shards = self._exchange.all_gather(
-            reduce(torch.bitwise_or, received), Purpose.GRADIENTS, step
-        )
+        exchange.all_to_all(*messages, [], Purpose.GRADIENTS, step, layout=len(row))
+        shards = exchange.all_gather(reduce(torch.bitwise_or, received), Purpose.GRADIENTS, step)
         return unpack_signs(shards.flatten(), len(row))
 
 
-def _count_nonzero(params: Sequence[Tensor]) -> dict[Tensor, Tensor]:
+def _sizable_entries(params: Sequence[Tensor]) -> dict[Tensor, Tensor]:
+    """Find the entries that clipping cannot turn into zeros, as it does with tiny ones, and under an infinite norm."""
+    gradients = {x: x.grad for x in params if x.grad is not None and not x.grad.is_sparse}
+    is_finite = torch.nn.utils.get_total_norm(gradients.values()).isfinite()
     return {
-        param: param.grad.count_nonzero()
-        for param in params
-        if param.grad is not None and not param.grad.is_sparse
+        param: (gradient.abs() > torch.finfo(gradient.dtype).tiny ** 0.5) & is_finite
+        for param, gradient in gradients.items()
     }

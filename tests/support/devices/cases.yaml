@@ -103,7 +103,7 @@ variants:
     - {period: 3, ranks_per_replica: 2, compression: int4, trainer: &replicas {devices: 4}}
     # Second moments are exchanged after step 16, which is before the checkpoint.
     - {period: 2, compression: int2, trainer: &matched {limit_train_batches: 17}, config: *adam}
-    - {trainer: &averaging {callbacks: [{class_path: lightning.pytorch.callbacks.EMAWeightAveraging}]}}
+    - {trainer: {callbacks: [{class_path: lightning.pytorch.callbacks.EMAWeightAveraging}]}}
     - {trainer: {callbacks: [{class_path: lightning.pytorch.callbacks.EMAWeightAveraging, init_args: {device: cpu}}]}}
   OverlapLocalSGDStrategy:
     - {period: 3, outer_optimizer: adam, fragments: 2, eval_model: anchor}
@@ -123,11 +123,11 @@ variants:
     - {trainer: {precision: 16-mixed, gradient_clip_val: 0.5}, config: *adam}
     - {config: {<<: *last, optimizer: {class_path: NovoGrad}}, trainer: {devices: 3}}
     - {config: {optimizer: {class_path: torch.optim.AdamW, init_args: {fused: true}}}, trainer: *half}
-    - {trainer: *averaging}
+    - {trainer: {callbacks: [{class_path: lightning.pytorch.callbacks.EMAWeightAveraging}, &masking {class_path: support.devices.training.Masking}]}}
   StochasticSignStrategy:
     - {error_feedback: true, trainer: *half}
     - {compressor: sign, ties: previous, workers: both, config: &coins {draws_differently: true}, trainer: {accumulate_grad_batches: 2}}
-    - {compressor: prox(clamp_at_zero=True), config: *coins}
+    - {compressor: prox(clamp_at_zero=True), config: *coins, trainer: {callbacks: [*masking]}}
     - {error_feedback: true, feedback_rule: vote, vote_weights: worker, vote_decay: 1.0, config: *coins, trainer: {devices: 3}}
   ByzantineStrategy:
     - {aggregator: cclip, num_byzantine: 1, audit_every: 2, trainer: {devices: 3, precision: 16-mixed}}

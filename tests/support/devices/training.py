@@ -88,6 +88,16 @@ class Witness(Callback):
         nccl.launched.clear()
 
 
+class Masking(Callback):
+    """Has hooks on both sides of the exchange of gradients, and masks the first entry of one."""
+
+    def on_after_backward(self, trainer, module):
+        pass
+
+    def on_before_optimizer_step(self, trainer, module, optimizer):
+        next(module.parameters()).grad[0].zero_()
+
+
 def build(spec, *args):
     """Make the object that ``class_path`` and ``init_args`` describe."""
     if not isinstance(spec, dict) or "class_path" not in spec:
