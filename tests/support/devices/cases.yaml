@@ -8,7 +8,7 @@ cpu_only: [HogwildStrategy]
 needs:
   CurvatureMonitor: {config: {optimizer: {class_path: MLBFGS, init_args: {lr: 0.02, curvature_every_n_steps: 2}}}}
   CommunicationMonitor: {trainer: {devices: 2}}
-  ByzantineMonitor: {trainer: {devices: 3, strategy: {class_path: ByzantineStrategy, init_args: {aggregator: filter}}}}
+  ByzantineMonitor: {trainer: {devices: 3, strategy: {class_path: ByzantineStrategy}}}
   ByzantineStrategy: {num_byzantine: 1, trainer: {devices: 4}}
   TeacherStudent: &teacher {config: {model: {class_path: TeacherStudent}, data: {class_path: TeacherStudentData}}}
   TeacherStudentData: *teacher
