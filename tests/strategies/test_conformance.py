@@ -125,7 +125,6 @@ def test_accumulation_counts_steps_also_of_an_incomplete_group(make, tmp_path):
 
 
 @pytest.mark.parametrize("algorithm", ["norm", "value"])
-@pytest.mark.filterwarnings("ignore:.gradient_clip_val. = 0.01 clips the outcome of the vote")
 @pytest.mark.compatible("gradient clipping")
 @pytest.mark.matrix
 def test_clipping(make, plain, tmp_path, algorithm):
@@ -136,7 +135,10 @@ def test_clipping(make, plain, tmp_path, algorithm):
         float((records[0]["trace"][0] - flat(Regression(sgd))).norm())
         for records in (clipped.ranks, plain())
     ]
-    assert steps[0] < 0.2 * steps[1]
+    if getattr(make(), "gives_votes", False):  # the gradients are clipped, and their signs are not
+        assert steps[0] == pytest.approx(steps[1], rel=1e-3)
+    else:
+        assert steps[0] < 0.2 * steps[1]
 
 
 @pytest.mark.compatible("manual optimization, two optimizers")

@@ -89,10 +89,10 @@ def test_ranks_with_equal_batches_train_as_one_process(strategy, plugin, setting
 
     def change(params):
         params = list(params)
-        if strategy.name == "StochasticSignStrategy":
-            signs(params)
         if settings:
             torch.nn.utils.clip_grad_value_(params, settings["gradient_clip_val"])
+        if strategy.name == "StochasticSignStrategy":
+            signs(params)
 
     autocast = partial(torch.autocast, "cpu", torch.bfloat16, enabled=bool(settings))
     accumulate = settings.get("accumulate_grad_batches", 1)

@@ -170,7 +170,7 @@ def test_manual_optimization_clips_within_the_step_and_survives_errors(found):
     early, middle = found[0]["manual"]["said"]
     assert early == (
         "Expected `clip_gradients` to be called in an optimizer step, got a call before it. Gradients are averaged in "
-        "the step: clip in the hook `on_before_optimizer_step`."
+        "the step: clip in `on_before_optimizer_step`, or unset `full_gradients`."
     )
     assert middle == "in the middle of a step"
     assert_follows(found, "manual", module)

@@ -289,6 +289,7 @@ def test_proximal_signs_make_weights_zero_on_all_ranks(tmp_path):
 
 
 @pytest.mark.ranks
+@pytest.mark.drill  # ranks that are reused would get a copy of the compressor
 def test_private_signs_say_how_private_they_are(tmp_path):
     of = strategy(DPSign(epsilon=0.5, delta=1e-5, clip=1.0))
     run = Run(tmp_path, of, Regression(plain), max_epochs=1, log_every_n_steps=1)
