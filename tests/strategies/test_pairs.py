@@ -54,8 +54,16 @@ TOGETHER = {
 }
 """Settings of a Trainer that all change the gradients."""
 
+
+class SignWithoutCoins(lightning_sgd.Sign):
+    """Counts zero as negative; in bfloat16, the gradients of two micro-batches can cancel exactly."""
+
+    def draw(self, gradient, generator):
+        return gradient > 0
+
+
 INDEPENDENT = {
-    "StochasticSignStrategy": {"compressor": "sign"},  # no chance
+    "StochasticSignStrategy": {"compressor": SignWithoutCoins()},
     "OverlapLocalSGDStrategy": {"pullback": 1e-9},  # the mean is that of one round ago
 }
 """By name, settings with which ranks that see the same do not influence each other."""
@@ -68,7 +76,7 @@ def build(plugin, **settings):
 def signs(params):
     """What a vote of equal ranks leaves of the gradients."""
     for param in params:
-        param.grad.sign_()
+        param.grad.copy_(torch.where(param.grad > 0, 1.0, -1.0))
 
 
 @pytest.mark.matrix
