@@ -133,7 +133,7 @@ class ManualOnly(Scaled):
 
 
 class Uneven(Scaled):
-    """Rank 0 makes two backward passes that Lightning sees, and rank 1 one that it does not."""
+    """Makes one backward pass that Lightning does not see; in every other batch, rank 0 makes two that it sees."""
 
     def __init__(self, make):
         super().__init__(make)
@@ -141,7 +141,7 @@ class Uneven(Scaled):
 
     def training_step(self, batch, batch_idx):
         self.optimizers().zero_grad()
-        if self.global_rank:
+        if self.global_rank or batch_idx % 2:
             super().training_step(batch, batch_idx).backward()
         else:
             for _ in range(2):

@@ -10,6 +10,7 @@ import re
 import pytest
 import torch
 from lightning.pytorch import LightningModule
+from lightning.pytorch.callbacks import LambdaCallback
 from lightning.pytorch.plugins.precision import MixedPrecision
 from scipy.stats import norm
 from support.training import Regression, batches, trainer
@@ -160,11 +161,12 @@ def test_a_resumed_run_adds_its_votes_to_those_of_the_checkpoint(tmp_path, is_fo
 
 def test_further_fits_count_every_vote_once(tmp_path):
     strategy = private(1.0)
-    running = fit(tmp_path, strategy)
-    running.save_checkpoint(tmp_path / "first.ckpt")
-    for total in (14, 21):  # the votes since the checkpoint were sent, although they are undone
-        running.fit_loop.max_epochs = 2
-        running.fit(Regression(sgd), batches(), ckpt_path=tmp_path / "first.ckpt")
+    saver = LambdaCallback(
+        on_train_epoch_end=lambda x, _: x.save_checkpoint(tmp_path / f"{x.current_epoch}.ckpt")
+    )
+    running = fit(tmp_path, strategy, 2, callbacks=[saver])
+    for total in (21, 28):  # the votes since the checkpoint were sent, although they are undone
+        running.fit(Regression(sgd), batches(), ckpt_path=tmp_path / "0.ckpt")
         assert_budget(strategy, (strategy, total))
 
 
