@@ -20,10 +20,7 @@ from lightning_sgd._inputs.validation import expect_one_of
 from lightning_sgd._run.checks import check_data_loader
 from lightning_sgd._tensors.devices import lower_median
 from lightning_sgd.functional.distributed.flat_buffers import real
-from lightning_sgd.functional.robust.robust_statistics import (
-    finite_median,
-    most_frequent,
-)
+from lightning_sgd.functional.robust.robust_statistics import finite_median, most_frequent
 from lightning_sgd.strategies._checkpoints import contents
 from lightning_sgd.strategies._checkpoints.saved_weights import SavedWeights
 from lightning_sgd.strategies._comm.all_to_all import AllToAll

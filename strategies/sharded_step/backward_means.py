@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import chain
 from typing import Any
 
 import torch
@@ -17,7 +16,7 @@ from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Purpose
 from lightning_sgd.strategies._comm.fingerprints import checksums, short_hash
 from lightning_sgd.strategies.sharded_step.gradient_slices import GradientSlices
-from lightning_sgd.strategies.sharded_step.sliced_replica import SlicedReplica, listed_params
+from lightning_sgd.strategies.sharded_step.sliced_replica import SlicedReplica
 
 
 class BackwardMeans:
@@ -95,7 +94,7 @@ class BackwardMeans:
         return self._exchange.all_to_all({}, {}, numbers, Purpose.GRADIENTS, self._step)
 
     def _average(self) -> None:
-        listed = chain.from_iterable(listed_params(each.optimizer) for each in self._replicas)
+        listed = [x for replica in self._replicas for x in replica.listed]
         params = unique([x for x in listed if x.requires_grad and not is_lazy(x)])
         if not same_tensors(params, self._slices.params):
             self._slices = GradientSlices(params, self._exchange, self._names)

@@ -195,7 +195,8 @@ class ShardedStepStrategy(EqualReplicasStrategy):
 
     def _provide_gradients(self, exchange: AllToAll, names: Mapping[int, str]) -> None:
         """Give user code the full mean gradient, from the first place at which it may read it."""
-        trainer, patches = self._trainer, self._phases.patches
+        trainer = self._trainer
+        patches = self._phases.patches
         plugin = self.precision_plugin
         step_hooks = user_hooks(trainer, STEP_HOOKS)
         is_manual = not self._module.automatic_optimization

@@ -14,6 +14,9 @@ from lightning_sgd.functional.distributed.sign_votes import pack_signs, unpack_s
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Purpose
 
+TINY = 1e-19
+"""Clipping may round smaller entries to zero. In float16 it rounds larger ones too, which only costs bytes."""
+
 
 class ZeroedEntries:
     """Notices that hooks mask gradients. From then on, ranks also exchange which entries are zero on all of them.
@@ -61,7 +64,4 @@ def _sizable_entries(params: Sequence[Tensor]) -> dict[Tensor, Tensor]:
     """Find the entries that clipping cannot turn into zeros, as it does with tiny ones, and under an infinite norm."""
     gradients = {x: x.grad for x in params if x.grad is not None and not x.grad.is_sparse}
     is_finite = torch.nn.utils.get_total_norm(gradients.values()).isfinite()
-    return {
-        param: (gradient.abs() > torch.finfo(gradient.dtype).tiny ** 0.5) & is_finite
-        for param, gradient in gradients.items()
-    }
+    return {param: (gradient.abs() > TINY) & is_finite for param, gradient in gradients.items()}

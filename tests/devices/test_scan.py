@@ -6,6 +6,7 @@ import csv
 
 import pytest
 import torch
+from support.devices import IS_SIMULATED, KIND
 
 from lightning_sgd import DigitsClassifier, DigitsDataModule
 from lightning_sgd.cli.scan import scan
@@ -46,5 +47,6 @@ def test_the_scores_equal_those_on_the_cpu(tmp_path, device):
         with (tmp_path / "scan_triggers.csv").open(encoding="utf-8") as table:
             return [float(row["score"]) for row in csv.DictReader(table)]
 
+    torch.use_deterministic_algorithms(IS_SIMULATED or KIND == "cuda")
     # Adam amplifies differences in rounding.
     assert scores(device) == pytest.approx(scores("cpu"), rel=0.05)

@@ -113,6 +113,16 @@ def test_zeros_that_clipping_leaves_are_no_mask(gradient):
     assert not zeroed.is_masked
 
 
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32])
+def test_a_mask_on_small_gradients_is_noticed(dtype):
+    weight = torch.nn.Parameter(torch.zeros(2, dtype=dtype))
+    weight.grad = torch.full_like(weight, 1e-4)
+    zeroed = ZeroedEntries(None)
+    with zeroed.watch([weight], 0):
+        weight.grad[0] = 0
+    assert zeroed.find_moving(weight.grad, 0).tolist() == [False, True]
+
+
 def test_a_hook_that_gets_the_signs_of_micro_batches_warns(tmp_path):
     strategy = StochasticSignStrategy(workers="micro_batch")
     running = trainer(tmp_path, strategy=strategy, accumulate_grad_batches=3)
