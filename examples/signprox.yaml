@@ -3,15 +3,14 @@
 
 seed_everything: 0                  # seeds the weights; the data module has its own seed
 
-# Use SignProx; momentum and clamp_at_zero are optional.
+# Use SignProx; momentum is optional.
 optimizer:
   class_path: lightning_sgd.SignProx
   init_args:
-    lr: 0.002                       # every weight moves by lr or not at all
+    lr: 0.002                       # every weight moves by at most lr
     regularizer: l1
     strength: 0.0003                # weights with a gradient below this move to zero
     momentum: 0.9                   # averages out mini-batch noise before taking the sign
-    clamp_at_zero: true             # stop at zero instead of crossing it
 # Sign updates have a fixed magnitude, so decay the learning rate to zero.
 lr_scheduler:
   class_path: torch.optim.lr_scheduler.PolynomialLR

@@ -172,16 +172,10 @@ def is_listed(patch, plugin):
     names += ["Extra passes"] * plugin.endswith(EXTRA_PASSES)
     names += ["Plug-ins with findings"] * hasattr(getattr(lightning_sgd, plugin), "findings")
     return any(
-        name == patch.name
-        and any(x in who for x in names)
-        and (duration == "the process") == is_for_good(patch)
+        name == patch.name and any(x in who for x in names) and duration != "the process"
         for listed_owner, name, who, duration in listed()
         if listed_owner in (cls.__name__ for cls in owner.__mro__)
     )
-
-
-def is_for_good(patch):
-    return isinstance(patch.owner, type) and patch.name == "dump_checkpoint"
 
 
 def trainer_with(name, ending, max_epochs, folder):
@@ -214,5 +208,5 @@ def test_a_fit_applies_only_listed_patches_and_leaves_none(name, tmp_path, monke
         with nullcontext() if ending == "returns" else pytest.raises(FailureError):
             trainer.fit(model, ckpt_path=start)
         assert not {(type(x.owner), x.name) for x in applied if not is_listed(x, name)}, case
-        assert not [x.name for x in applied if not (x.is_removed or is_for_good(x))], case
+        assert not [x.name for x in applied if not x.is_removed], case
         assert leftovers(trainer, model) == [], case

@@ -127,7 +127,9 @@ CELLS = {
     "HardSampleMonitor": Cell(
         _callback("HardSampleMonitor"), "equal", (within("hard_samples/scored", 0.9, 1),)
     ),
-    "TailAveraging": Cell(_callback("TailAveraging"), "equal", (within("num_averaged", 1, 80),)),
+    "TailAveraging": Cell(
+        _callback("TailAveraging", keep_average=False), "equal", (within("num_averaged", 1, 80),)
+    ),
     "TailAveraging.keep_average": Cell(
         _callback("TailAveraging", start=0, batch_norm="keep", keep_average=True),
         ships_like=Additions({f"{__name__}.MeanOfIterates": {}}),

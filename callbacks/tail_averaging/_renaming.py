@@ -30,7 +30,7 @@ def mask_name(name: str) -> str:
 
 def renamed(state: Mapping[str, Any], rename: Callable[[str], str]) -> dict[str, Any]:
     """Return a state of ``TailAveraging`` under other names; no tensor is copied."""
-    by_name = state.keys() & {"statistics", "last_iterate", "last_weights"}
+    by_name = state.keys() & {"statistics", "last_iterate", "last_weights", "saved_samples"}
     norms = (rename(f"{name}.running_mean") for name in state.get("frozen_norms", ()))
     return {
         **state,

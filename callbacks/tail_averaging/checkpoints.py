@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import Words, expect
+from lightning_sgd._run.protocols import LAST_ITERATE
 from lightning_sgd.callbacks.tail_averaging._renaming import renamed, renamer
 from lightning_sgd.callbacks.tail_averaging.averaged_weights import read_average
 
@@ -82,13 +83,17 @@ def averages_in(checkpoint: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
     """
     ranks = checkpoint.get("lightning_sgd", {}).get("ranks", [])
     states = checkpoint.get("callbacks") or {}
-    return {
+    found = {
         key: _mean_over_ranks(
             [part.get("callbacks", {}).get(key, state) for part in ranks] or [state]
         )
         for key, state in states.items()
         if key.startswith(PREFIX)
     }
+    for key, state in found.items():
+        if "saved_samples" in state and LAST_ITERATE in checkpoint:  # where a strategy has put it
+            found[key] = {**state, "last_iterate": checkpoint[LAST_ITERATE]}
+    return found
 
 
 def _mean_over_ranks(states: Sequence[dict[str, Any]]) -> dict[str, Any]:

@@ -26,7 +26,7 @@ def describe_average(
 
 
 def judge_average(
-    weights: AveragedWeights, first_step: int, last_step: int, holders: str
+    weights: AveragedWeights, first_step: int, last_step: int, *, is_kept: bool
 ) -> Finding:
     """Say what is in the average and how to get it, or why it is useless."""
     if not weights.num_updates:
@@ -39,9 +39,9 @@ def judge_average(
         return diverged(f"training diverged: the {what} is not finite.")
     if weights.kind == "ema" and (weight := weights.decay ** (weights.num_updates - 1)) > 0.5:
         what += f", {weight:.0%} of it the first one (lower `decay` for a run this short)"
+    if is_kept:
+        return result(f"{what}, kept in the module and its checkpoints.")
     details = "`average_of(path)` reads the average from any full checkpoint."
-    if holders:
-        return result(f"{what}, kept in {holders}.", details=details)
     action = "Set `keep_average=True` to leave the average in the module."
     return result(f"{what}; the module holds the last weights.", action=action, details=details)
 

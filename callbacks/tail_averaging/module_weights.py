@@ -94,7 +94,7 @@ class ModuleWeights:
 
     Attributes:
         step: The optimizer step of the module's weights; 0 after a state was loaded.
-        samples: Some elements of the weights when they were last trained or restored; never in a checkpoint.
+        samples: Some elements of the weights when they were last trained or restored.
         last_iterate: The weights that a kept average has replaced.
     """
 
@@ -135,6 +135,10 @@ class ModuleWeights:
     def note(self, module: LightningModule, *, with_frozen: bool) -> None:
         """Sample the weights that the average stands in for; not buffers, which any forward pass may change."""
         self._note(module, self._own_tensors(module), with_frozen=with_frozen)
+
+    def expect_return_of(self, last_iterate: Mapping[str, Tensor]) -> None:
+        """Sample the weights that another kept average has replaced, since the next ``fit`` continues from them."""
+        self.samples |= sample_weights(last_iterate, [x for x in self.samples if x in last_iterate])
 
     def have_changed(self, module: LightningModule) -> bool:
         """Compare some elements of the weights; all of them where the last iterate may replace the kept average."""

@@ -23,15 +23,14 @@ from lightning_sgd._inputs.validation import (
     warn_no_effect,
     warn_outside_intended_use,
 )
-from lightning_sgd._lightning.bases import TrainerCallback, TrainerDDPStrategy, expect_supported
+from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._lightning.loops import before_end_hooks
-from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._run.finding import Finding, result
 from lightning_sgd._run.length import num_training_steps
 from lightning_sgd._run.preflight import preflight
-from lightning_sgd._run.protocols import HasReplicas, SharesWeights
+from lightning_sgd._run.protocols import HasReplicas, SavesRanks, SharesWeights
 from lightning_sgd._run.reporter import FindingStore, Reporter, report_findings
 from lightning_sgd._run.tail_start import expect_tail_start, is_before_tail, num_steps_before_tail
 from lightning_sgd._run.worker_results import WorkerResults
@@ -52,14 +51,15 @@ from lightning_sgd.callbacks.tail_averaging.messages import (
     judge_average,
 )
 from lightning_sgd.callbacks.tail_averaging.module_weights import Hold, ModuleWeights, load_weights
-from lightning_sgd.callbacks.tail_averaging.requirements import refuse_other_averages
+from lightning_sgd.callbacks.tail_averaging.requirements import (
+    is_only_average_in_use,
+    refuse_other_averages,
+)
 from lightning_sgd.callbacks.tail_averaging.weights_only import (
     WeightsOnlyCheckpoints,
     as_saved,
-    check_saves_after_fit,
     gathered,
-    warn_unless_average,
-    write_average,
+    save_average,
 )
 from lightning_sgd.functional.optim.averaging import AverageKind
 
@@ -87,12 +87,11 @@ class TailAveraging(Reporter, TrainerCallback):
     .. math:: \bar w = \frac{1}{T-s} \sum_{t=s+1}^{T} w_t,
 
     which removes the noise of training at a constant learning rate. Training is unaffected: the average is swapped in
-    only for evaluation, and is swapped out even after an error or signal. After training, the module holds the last
-    weights, or the average with ``keep_average``. If you then load other weights, those are evaluated.
+    only for evaluation, and is swapped out even after an error or signal. By default, the module after training and
+    the ``state_dict`` of every checkpoint hold the weights that validation uses. A resumed run, or a further ``fit``,
+    continues from the last weights. If you load other weights after training, those are evaluated.
 
-    By default, a full checkpoint's ``state_dict`` holds the unaveraged weights; read the average with
-    :func:`average_of`. A weights-only checkpoint saved during ``fit`` holds the weights that validation uses. Until
-    averaging starts, the current weights are evaluated. Layers that were frozen in their optimizer's last
+    Until averaging starts, the current weights are evaluated. Layers that were frozen in their optimizer's last
     step are not averaged, and weights that ``torch.nn.utils.prune`` has masked are zero in the average.
 
     When a finished run is extended, averaging restarts at the tail of the longer run if that still lies ahead, and
@@ -116,8 +115,8 @@ class TailAveraging(Reporter, TrainerCallback):
         num_batches: Batches for ``recalibrate``, on all ranks together; at most one epoch.
         use_for: Stages that use the averaged weights: ``validate`` (also during ``fit``), ``test``, ``predict``.
         keep_average: Leave the average in the module before the ``on_train_end`` hooks, and write it to the
-            ``state_dict`` of full checkpoints; under this package's strategies, only of those after ``fit``. A later
-            ``fit`` or a resume continues from the last weights, unless the module's weights were changed meanwhile.
+            ``state_dict`` of full checkpoints. ``auto`` does so if validation uses the average, and no other
+            instance is in use. Otherwise both hold the last weights, and :func:`average_of` reads the average.
 
     Raises:
         ValueError: If an argument is out of range, FSDP1 flattens the parameters, another callback would evaluate an
@@ -143,7 +142,7 @@ class TailAveraging(Reporter, TrainerCallback):
         batch_norm: BatchNormPolicy = "recalibrate",
         num_batches: int = NUM_BATCHES,
         use_for: Sequence[Entry] = ("validate", "test", "predict"),
-        keep_average: bool = False,
+        keep_average: bool | Literal["auto"] = "auto",
     ) -> None:
         expect_tail_start(start, "start")
         expect_whole(every_n_steps, 1, "every_n_steps", "1 includes the weights after every step.")
@@ -154,6 +153,9 @@ class TailAveraging(Reporter, TrainerCallback):
         entries = [use_for] if isinstance(use_for, str) else list(use_for)
         for entry in entries:
             expect_one_of(entry, Entry, "use_for", "Choose from validate, test and predict.")
+        is_valid = isinstance(keep_average, bool) or keep_average == "auto"
+        remedy = "Write True and False without quotes."
+        expect(is_valid, "keep_average", "True, False or 'auto'", keep_average, remedy)
         if kind != "ema" and decay != DECAY:
             warn_no_effect(f"`decay` has no effect with kind='{kind}': set kind='ema'.")
         if kind == "anytime" and start != START:
@@ -165,7 +167,9 @@ class TailAveraging(Reporter, TrainerCallback):
         self.start, self.every_n_steps = start, every_n_steps
         self.kind: AverageKind = kind
         self.decay, self.batch_norm, self.num_batches = decay, batch_norm, num_batches
-        self.use_for, self.keep_average = entries, keep_average
+        self.use_for = entries
+        self.keep_average = keep_average
+        self._keeps = False  # whether it applies, which `setup` decides
         self._weights = AveragedWeights(kind, decay)
         self._statistics = AverageStatistics()
         self._module_weights = ModuleWeights(self._weights, self._statistics)
@@ -176,7 +180,6 @@ class TailAveraging(Reporter, TrainerCallback):
         self._patches, self._loop_patches = Patches(), LoopPatches()
         self._was_trainable: dict[int, bool] = {}  # by `id`, at the last step of its optimizer
         self._reset()
-        check_saves_after_fit(_check_saved_weights)
         self._finding_store = FindingStore()
 
     def _reset(self) -> None:
@@ -224,14 +227,18 @@ class TailAveraging(Reporter, TrainerCallback):
         """Expect a checkpoint after this hook, and take over the average of a training in another process."""
         expect_supported(trainer, self)
         refuse_other_averages(trainer, self, self.use_for)
+        if self.keep_average == "auto":
+            self._keeps = "validate" in self.use_for and is_only_average_in_use(trainer, self)
+        else:
+            self._keeps = self.keep_average
         self._restore(self._worker_results.take())
-        if stage != TrainerFn.FITTING or self.keep_average:
+        if stage != TrainerFn.FITTING or self._keeps:
             # New workers may start before the main process has taken the results.
             self._restore(self._worker_results.peek())
         self._is_resumed = False
         if stage == TrainerFn.FITTING:
             # Before a strategy or a checkpoint sets any weights.
-            if not self._module_weights.take_back(trainer, pl_module, keep=self.keep_average):
+            if not self._module_weights.take_back(trainer, pl_module, keep=self._keeps):
                 if self._weights.is_of(pl_module) and not trainer.ckpt_path:
                     rank_zero_info(_RESTARTS)
                 self._reset()
@@ -248,7 +255,7 @@ class TailAveraging(Reporter, TrainerCallback):
         self._loop_patches.remove()
         if self._module_weights.is_fit_pending:
             self._module_weights.settle_fit(undo=True)
-            if self.keep_average:
+            if self._keeps:
                 self._module_weights.keep(pl_module)
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -287,8 +294,9 @@ class TailAveraging(Reporter, TrainerCallback):
         self._statistics.attach(trainer, self.batch_norm, self.num_batches)
         self._was_trainable = {}
         values = partial(held.values_to_save, trainer, pl_module)
-        self._weights_only.attach(trainer, values if "validate" in self.use_for else dict)
-        if self.use_for or self.keep_average:
+        is_saved = self._keeps or "validate" in self.use_for
+        self._weights_only.attach(trainer, values if is_saved else dict, is_kept=self._keeps)
+        if self.use_for or self._keeps:
             self._own_average.attach(trainer)
         self._announce_start(trainer, self._introduction(pl_module))
 
@@ -325,9 +333,8 @@ class TailAveraging(Reporter, TrainerCallback):
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Announce what is in the average."""
         first = self._first_step + self.every_n_steps
-        holders = "the module" if self._module_weights.hold is Hold.ENDING else ""
-        holders += " and its checkpoints" if holders and self._saves_average(trainer) else ""
-        finding = judge_average(self._weights, first, trainer.global_step, holders)
+        is_kept = self._module_weights.hold is Hold.ENDING
+        finding = judge_average(self._weights, first, trainer.global_step, is_kept=is_kept)
         report_findings(trainer, self, [finding])
 
     def _findings_so_far(self, trainer: Trainer) -> list[Finding]:
@@ -342,7 +349,10 @@ class TailAveraging(Reporter, TrainerCallback):
             watcher.detach()
         self._loop_patches.remove()
         if not held.samples:
-            held.note(pl_module, with_frozen=self.keep_average)
+            held.note(pl_module, with_frozen=self._keeps)
+        for other in trainer.callbacks:  # type: ignore[attr-defined]  # set by a connector
+            if isinstance(other, TailAveraging) and other is not self:
+                held.expect_return_of(other._module_weights.last_iterate)
         # Also without an average, which supersedes that of an earlier run.
         if self._worker_results.is_in_worker:
             state = gathered(self.state_dict(), keep := trainer.local_rank == 0)
@@ -391,8 +401,10 @@ class TailAveraging(Reporter, TrainerCallback):
             return
         if not self._module_weights.samples:
             self._weights.prune(pl_module)
-            self._module_weights.note(pl_module, with_frozen=self.keep_average)
-        is_kept = self._saves_average(trainer) and self._module_weights.keep(pl_module)
+            self._module_weights.note(pl_module, with_frozen=self._keeps)
+        if not self._keeps or isinstance(trainer.strategy, SavesRanks):  # which restores its own
+            return
+        is_kept = self._module_weights.keep(pl_module)
         if is_kept and self._statistics.is_stale(self._weights.num_updates):
             rank_zero_info(
                 "TailAveraging: the module holds the average, but its batch statistics were not recomputed after the "
@@ -415,11 +427,12 @@ class TailAveraging(Reporter, TrainerCallback):
         held.recalibrate(trainer, pl_module)
         state, has_shards = self.state_dict(), self._weights.is_sharded
         is_training = trainer.state.fn == TrainerFn.FITTING and not held.is_kept
-        if is_training and self._saves_average(trainer):
-            values = held.values_to_save(trainer, pl_module)
-            state["last_iterate"] = write_average(checkpoint, values, trainer)
+        if is_training and self._keeps:
+            state |= save_average(checkpoint, held.values_to_save(trainer, pl_module), trainer)
         elif held.is_kept and held.have_changed(pl_module):
             del state["last_iterate"]  # a resume continues from what the user has loaded
+        elif held.is_kept:
+            state["saved_samples"] = held.samples
         if has_shards and not isinstance(trainer.strategy, HasReplicas):
             # ModelParallelStrategy saves the callbacks of rank 0 only.
             state = gathered(state, trainer.is_global_zero)
@@ -439,7 +452,7 @@ class TailAveraging(Reporter, TrainerCallback):
         if trainer.state.fn == TrainerFn.FITTING:
             only = None
             for each in states.values():  # also of a callback with other settings
-                load_weights(pl_module, each.pop("last_iterate", {}))
+                _return_to_last_iterate(pl_module, each)
         if (state := states.get(self.state_key, only)) is None:
             return
         named = named_tensors(pl_module)
@@ -485,10 +498,6 @@ class TailAveraging(Reporter, TrainerCallback):
         if state is not None:
             self.load_state_dict(state)
 
-    def _saves_average(self, trainer: Trainer) -> bool:
-        """Tell whether full checkpoints of a run hold the average; our strategies restore each rank's weights."""
-        return self.keep_average and not is_instance(trainer.strategy, TrainerDDPStrategy)
-
     def _train(self, trainer: Trainer, pl_module: LightningModule, run: Callable[[], None]) -> None:
         run()
         if not (self._module_weights.is_fit_pending and self._is_attached(trainer)):
@@ -497,7 +506,7 @@ class TailAveraging(Reporter, TrainerCallback):
         if self._weights.has_diverged and self._weights.is_of(pl_module):
             self._weights.attach(pl_module)
             self._weights.share(trainer)
-        if self.keep_average:
+        if self._keeps:
             self._module_weights.keep(pl_module)
 
     def _end_training(
@@ -511,7 +520,7 @@ class TailAveraging(Reporter, TrainerCallback):
         self._module_weights.catch_up(trainer, pl_module)
         self._module_weights.recalibrate(trainer, pl_module)
         self._own_average.check(pl_module, is_validation=False)
-        self._module_weights.end_training(trainer, pl_module, run_hooks, keep=self.keep_average)
+        self._module_weights.end_training(trainer, pl_module, run_hooks, keep=self._keeps)
 
     def _is_attached(self, trainer: Trainer) -> bool:
         """Tell whether this callback takes part in the run, which it does not while a finder trains."""
@@ -543,7 +552,7 @@ class TailAveraging(Reporter, TrainerCallback):
             self._reset()  # these weights are of a checkpoint without an average
         if not is_fit and not held.samples:
             # They were just restored, together with the average.
-            held.note(pl_module, with_frozen=self.keep_average)
+            held.note(pl_module, with_frozen=self._keeps)
         if entry not in self.use_for:
             held.swap_in_last_iterate(pl_module)
             return
@@ -596,11 +605,14 @@ class TailAveraging(Reporter, TrainerCallback):
         return what + self._statistics.describe(pl_module) + "."
 
 
-def _check_saved_weights(trainer: Trainer, state: Mapping[str, Any]) -> None:
-    for each in trainer.callbacks:  # type: ignore[attr-defined]  # set by a connector
-        # `num_averaged` also fetches the average of a run in other processes.
-        is_used = (
-            isinstance(each, TailAveraging) and "validate" in each.use_for and each.num_averaged
+def _return_to_last_iterate(module: LightningModule, state: dict[str, Any]) -> None:
+    """Take the last iterate out of a state and load it, unless the saved average was edited."""
+    named, last = named_tensors(module), state.pop("last_iterate", {})
+    saved = state.get("saved_samples", {})
+    samples = {name: saved[name] for name in last if name in saved and name in named}
+    if has_weights(named, samples):
+        load_weights(module, last)
+    else:
+        rank_zero_info(
+            "TailAveraging: the checkpoint's weights were edited, so training continues from them."
         )
-        if is_used and each._weights.is_of(trainer.lightning_module):
-            warn_unless_average(state, as_saved(each._weights.values(), state, trainer))

@@ -1,4 +1,4 @@
-"""Write the average into weights-only checkpoints, for which Lightning calls no callback."""
+"""Write the average into the ``state_dict`` of checkpoints."""
 
 from __future__ import annotations
 
@@ -10,29 +10,34 @@ import torch
 from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import ModelPruning
 from lightning_utilities.core.apply_func import apply_to_collection
-from torch import Tensor
+from torch import Tensor, nn
 
 from lightning_sgd._inputs.validation import warn_at_user_line
-from lightning_sgd._lightning.checkpoints import (
-    watch_weights_only_checkpoints,
-    wrap_dump_checkpoint,
-)
+from lightning_sgd._lightning.checkpoints import wrap_dump_checkpoint
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
-from lightning_sgd._tensors.shards import full_tensor, is_sharded, local_part
+from lightning_sgd._run.protocols import SavesRanks
+from lightning_sgd._tensors.shards import full_tensor, is_sharded
 from lightning_sgd.callbacks.tail_averaging._renaming import mask_name
+from lightning_sgd.callbacks.tail_averaging.averaged_weights import named_tensors
+from lightning_sgd.callbacks.tail_averaging.last_weights import sample_weights
 
 T = TypeVar("T")
 
 
 class WeightsOnlyCheckpoints:
-    """Replaces entries of ``state_dict`` in the weights-only checkpoints of a trainer."""
+    """Replaces entries of ``state_dict`` after all hooks: a weights-only checkpoint calls those of no callback."""
 
     def __init__(self) -> None:
         self._patches = Patches()
 
-    def attach(self, trainer: Trainer, get_values: Callable[[], Mapping[str, Tensor]]) -> None:
-        """Save what ``get_values`` returns, which all ranks call together, until :meth:`detach`."""
+    def attach(
+        self, trainer: Trainer, get_values: Callable[[], Mapping[str, Tensor]], *, is_kept: bool
+    ) -> None:
+        """Save what ``get_values`` returns, which all ranks call together, until :meth:`detach`.
+
+        If the average ``is_kept``, full checkpoints hold it too, even where a hook has read the module anew.
+        """
 
         def dump(original: Callable[..., dict[str, Any]], weights_only: bool | None = None) -> Any:
             # ModelPruning replaces `state_dict` by the module's, which would undo what we have written into it.
@@ -42,6 +47,11 @@ class WeightsOnlyCheckpoints:
                 checkpoint = original(weights_only)
             if weights_only and (values := get_values()):
                 write_average(checkpoint, values, trainer)
+            elif is_kept and not isinstance(trainer.strategy, SavesRanks):
+                state = checkpoint.get("state_dict", {})
+                if keys := _keys_by_memory(state, trainer.lightning_module):
+                    values = {name: x for name, x in get_values().items() if name in keys}
+                    write_average(checkpoint, values, trainer)
             return checkpoint
 
         self.detach()
@@ -54,18 +64,6 @@ class WeightsOnlyCheckpoints:
     def __getstate__(self) -> dict[str, Any]:
         """Leave the trainer out of copies."""
         return {"_patches": Patches()}
-
-
-@cache
-def check_saves_after_fit(check: Callable[[Trainer, Mapping[str, Any]], None]) -> None:
-    """Pass ``check`` the ``state_dict`` of every weights-only checkpoint that is saved outside a run."""
-
-    def after_fit(trainer: Trainer, checkpoint: dict[str, Any]) -> None:
-        if trainer.state.finished:
-            check(trainer, checkpoint.get("state_dict", {}))
-
-    # For all trainers, and for good: if `fit` forks or spawns, no hook ever runs in the main process.
-    watch_weights_only_checkpoints(Patches(), after_fit)
 
 
 def gathered(state: T, keep: bool) -> T:
@@ -98,22 +96,39 @@ def as_saved(
     )
 
 
-def warn_unless_average(state: Mapping[str, Any], values: Mapping[str, Tensor]) -> None:
-    """Warn if a weights-only checkpoint lacks the average."""
-    pairs = ((state[name], value) for name, value in values.items() if name in state)
-    if not all(local_part(saved).equal(local_part(value.to(saved))) for saved, value in pairs):
-        warn_at_user_line(
-            "This weights-only checkpoint holds the module's weights, not the average that TailAveraging "
-            "validated. To save the average, save inside `with callback.in_place(module):`."
-        )
+def _keys_by_memory(state: Mapping[str, Any], module: nn.Module) -> dict[str, str]:
+    """Find the entries that share a tensor's memory, also under other keys, such as peft gives them."""
+
+    def memory(tensor: Tensor) -> tuple[int, torch.Size]:
+        return tensor.data_ptr(), tensor.shape
+
+    def is_dense(entry: Any) -> bool:
+        return type(entry) in (Tensor, nn.Parameter) and entry.layout == torch.strided
+
+    keys = {memory(x): key for key, x in state.items() if is_dense(x)}
+    named = {name: x for name, x in named_tensors(module).items() if is_dense(x)}
+    found = {name: keys[memory(x)] for name, x in named.items() if memory(x) in keys}
+    return {name: name if name in state else key for name, key in found.items()}
+
+
+def save_average(
+    checkpoint: dict[str, Any], values: Mapping[str, Tensor], trainer: Trainer
+) -> dict[str, Any]:
+    """Make the average the model of a full checkpoint, and return the entries that resuming needs; a collective."""
+    last = write_average(checkpoint, values, trainer)
+    return {"last_iterate": last, "saved_samples": sample_weights(values, values)}
 
 
 def write_average(
     checkpoint: dict[str, Any], values: Mapping[str, Tensor], trainer: Trainer
 ) -> dict[str, Tensor]:
-    """Replace entries of ``state_dict``, and return what they held; a collective."""
+    """Replace entries of ``state_dict``, and return what they held, unless the strategy saves that; a collective."""
     state = checkpoint.get("state_dict", {})
-    values = as_saved(values, state, trainer)
+    if isinstance(trainer.strategy, SavesRanks):  # which has yet to read this rank's weights there
+        trainer.strategy.save_instead(as_saved(values, state, trainer))
+        return {}
+    keys = _keys_by_memory(state, trainer.lightning_module)
+    values = {keys.get(name, name): x for name, x in as_saved(values, state, trainer).items()}
     if not (state or trainer.is_global_zero):
         return {}
     replaced = {name: state[name] for name in values if name in state}

@@ -95,7 +95,9 @@ def full_precision(x: Tensor) -> Step:
 def signs(x: Tensor, *, penalty: str, num_sampled: int = 1) -> Step:
     """Take steps of ``SignProx``; total variation enters as ``proximal`` operators, a ``subgradient`` or ``not``."""
     if penalty == "proximal":
-        optimizer = SignProx([x], 1.0, OPERATORS, STRENGTH, num_sampled=num_sampled)
+        optimizer = SignProx(
+            [x], 1.0, OPERATORS, STRENGTH, num_sampled=num_sampled, clamp_at_zero=False
+        )
     else:
         optimizer = SignProx([x], 1.0, strength=0.0)
 

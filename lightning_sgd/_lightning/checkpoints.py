@@ -12,11 +12,9 @@ from lightning.fabric.utilities.types import _PATH
 from lightning.pytorch import Callback, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins import AsyncCheckpointIO
-from lightning.pytorch.trainer.connectors.checkpoint_connector import _CheckpointConnector
 from lightning.pytorch.trainer.states import TrainerFn
 
-from lightning_sgd._lightning.imports import when_imported
-from lightning_sgd._lightning.namespaces import STANDALONE, copies, is_instance, matching
+from lightning_sgd._lightning.namespaces import is_instance, matching
 from lightning_sgd._lightning.patches import Patches, assign, require
 
 CheckpointPath: TypeAlias = _PATH
@@ -27,25 +25,6 @@ Dump: TypeAlias = Callable[..., dict[str, Any]]
 def wrap_dump_checkpoint(patches: Patches, trainer: Trainer, wrapper: Dump) -> None:
     """Call ``wrapper(original, weights_only)`` to assemble each checkpoint of a trainer."""
     patches.wrap(require(trainer, "_checkpoint_connector"), "dump_checkpoint", wrapper)
-
-
-def watch_weights_only_checkpoints(
-    patches: Patches, hook: Callable[[Trainer, dict[str, Any]], None]
-) -> None:
-    """Call ``hook(trainer, checkpoint)`` before any trainer of this process writes a weights-only checkpoint."""
-
-    def dump(original: Dump, self: Any, weights_only: bool | None = None) -> dict[str, Any]:
-        checkpoint = original(self, weights_only)
-        if weights_only:
-            hook(self.trainer, checkpoint)
-        return checkpoint
-
-    def watch_standalone() -> None:
-        for connector in copies(_CheckpointConnector)[1:]:
-            patches.wrap(connector, "dump_checkpoint", dump)
-
-    patches.wrap(_CheckpointConnector, "dump_checkpoint", dump)
-    when_imported(STANDALONE, watch_standalone)
 
 
 def dump_checkpoint(trainer: Trainer) -> dict[str, Any]:
@@ -87,6 +66,20 @@ def guard_model_checkpoints(patches: Patches, trainer: Trainer, allows: Callable
         if is_instance(callback, ModelCheckpoint):
             patches.wrap(callback, "_save_topk_checkpoint", save)
             patches.wrap(callback, "_save_last_checkpoint", save)
+
+
+def save_last_epoch_again(trainer: Trainer) -> None:
+    """After training, let each ``ModelCheckpoint`` rewrite its latest files, but none that a metric has selected."""
+    for callback in trainer.checkpoint_callbacks:
+        if not is_instance(callback, ModelCheckpoint):
+            continue
+        if not (callback.best_model_path or callback.last_model_path):
+            continue  # as in a `fast_dev_run`
+        metrics = require(callback, "_monitor_candidates")(trainer)
+        metrics["epoch"] -= 1  # the Trainer has counted the last one, whose name the file keeps
+        if callback.monitor is None:
+            require(callback, "_save_topk_checkpoint")(trainer, metrics)
+        require(callback, "_save_last_checkpoint")(trainer, metrics)
 
 
 def resolve_checkpoint_path(

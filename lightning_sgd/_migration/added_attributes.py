@@ -66,6 +66,7 @@ from lightning_sgd.strategies._averaging.parameter_averaging import (
     longest_period,
 )
 from lightning_sgd.strategies._averaging.rounds import Round, Rounds, RoundSettings
+from lightning_sgd.strategies._checkpoints.saved_weights import SavedWeights
 from lightning_sgd.strategies._core.common_model import CommonModel
 from lightning_sgd.strategies._core.evaluation import Evaluation
 from lightning_sgd.strategies._core.payload import Payload
@@ -213,6 +214,7 @@ DEFAULTS: dict[type, dict[str, Default]] = {
     Successive: {"_moving_sums": lambda old: padded_sums(_take(old, "_recent", torch.zeros(0)))},
     TailAveraging: {
         "keep_average": False,
+        "_keeps": attrgetter("keep_average"),
         "_loop_patches": lambda _: LoopPatches(),
         "_module_weights": _module_weights,
         "_own_average": lambda _: OwnAverage(),
@@ -273,6 +275,7 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "matchings": lambda _: [],
         "_bare_meters": lambda _: [],
     },
+    SavedWeights: {"replacements": lambda _: {}},
     Sampler: {"addresses": None},
     ScaledStep: {"failure": "", "_lrs": lambda _: {}, "_warns": True},
     ShorteningMeter: {

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from torch import Tensor
@@ -52,6 +52,18 @@ class SharesWeights(Protocol):
 
     def private_weights(self) -> AbstractContextManager[None]:
         """Give this rank its own weights for a block, and discard changes to them afterwards."""
+
+
+LAST_ITERATE = "last_iterate"
+"""The entry of a checkpoint with the weights that :meth:`SavesRanks.save_instead` has replaced."""
+
+
+@runtime_checkable
+class SavesRanks(Protocol):
+    """A strategy that reads each rank's weights from the checkpoint that Lightning has assembled."""
+
+    def save_instead(self, values: Mapping[str, Tensor]) -> None:
+        """Write these entries into the ``state_dict`` of that checkpoint, but resume from those that they replace."""
 
 
 class StepReport(Protocol):

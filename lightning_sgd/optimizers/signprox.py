@@ -46,7 +46,7 @@ class SignProx(GroupwiseOptimizer):
 
     .. math:: w \leftarrow w - \gamma\,\mathrm{sgn}\big(w - \mathrm{prox}_{\gamma r}(w - \gamma g)\big) .
 
-    Every parameter moves by γ or stays. ``strength=0`` is signSGD, and with ``momentum`` Signum. Where the regulariser
+    Every parameter moves by at most γ. ``strength=0`` is signSGD, and with ``momentum`` Signum. Where the regulariser
     is smooth the sign is that of g + r'(w): with the norm l1, parameters with a gradient below ``strength`` [λ] move
     towards zero.
 
@@ -67,8 +67,8 @@ class SignProx(GroupwiseOptimizer):
     one whole parameter in float64 (float32 on MPS). The draws depend only on the step, so they are the same on all
     ranks and resume exactly. Checkpoints hold no functions: pass the same list again.
 
-    Without ``clamp_at_zero``, a step may overshoot zero or a bound by up to γ. With it, parameters can become exactly
-    zero.
+    A step stops at zero, or at the bound of a constraint, so that parameters become exactly zero and constraints hold.
+    With ``clamp_at_zero=False`` it is the paper's step, which may overshoot either by up to γ.
 
     Shapes: parameters of any shape, real floating-point, dense gradients. Rows are slices along the first dimension.
     Cost: no state without momentum, else one buffer of the size of the parameters; about four times a step of SGD.
@@ -80,7 +80,7 @@ class SignProx(GroupwiseOptimizer):
         strength: Regularization strength [λ], on the scale of a single gradient entry. Unused for constraints.
         l2_strength: Strength of the L2 term of ``elastic_net`` [λ₂].
         bounds: Lower and upper bound for ``box``.
-        clamp_at_zero: Stop at zero instead of crossing it. With a constraint, stay within the bounds.
+        clamp_at_zero: With a penalty, stop at zero instead of crossing it. With a constraint, stay within the bounds.
         momentum: Decay rate of a moving average of the gradients that replaces g, in [0, 1).
         weight_decay: L2 penalty, added to the gradient.
         decoupled_weight_decay: Shrink the parameters by ``lr * weight_decay`` instead of adding to the gradient.
@@ -95,7 +95,7 @@ class SignProx(GroupwiseOptimizer):
 
     Example:
         >>> w = torch.nn.Parameter(torch.tensor([0.25, -1.0]))
-        >>> optimizer = SignProx([w], lr=0.1, strength=0.5, clamp_at_zero=True)
+        >>> optimizer = SignProx([w], lr=0.1, strength=0.5)
         >>> for _ in range(5):
         ...     loss = ((w + 1) ** 2 / 2 * torch.tensor([0.2, 1.0])).sum()
         ...     optimizer.zero_grad()
@@ -127,7 +127,7 @@ class SignProx(GroupwiseOptimizer):
         *,
         l2_strength: float = 0.0,
         bounds: tuple[float, float] = BOUNDS,
-        clamp_at_zero: bool = False,
+        clamp_at_zero: bool = True,
         momentum: float = 0.0,
         weight_decay: float = 0.0,
         decoupled_weight_decay: bool = False,

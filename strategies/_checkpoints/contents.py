@@ -18,6 +18,7 @@ from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import InputError
+from lightning_sgd._run.protocols import LAST_ITERATE
 from lightning_sgd.functional.distributed.flat_buffers import unique
 from lightning_sgd.strategies._checkpoints.leaves import ALONE, Deferred, Mean, Place, Readers
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
@@ -168,6 +169,15 @@ def layout_of(checkpoint: Mapping[str, Any]) -> Layout:
 
 def _is_of_another_strategy(parts: Sequence[Checkpoint], own_keys: Collection[str]) -> bool:
     return any(set(own_keys) - part.get(KEY, {}).get("own", {}).keys() for part in parts)
+
+
+def as_trained(checkpoint: Checkpoint) -> Checkpoint:
+    """Put the trained weights back into a ``state_dict`` that holds their average over the steps."""
+    if KEY not in checkpoint or LAST_ITERATE not in checkpoint:
+        return checkpoint
+    trained = dict(checkpoint)
+    trained["state_dict"] = {**checkpoint["state_dict"], **trained.pop(LAST_ITERATE)}
+    return trained
 
 
 def for_rank(

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from lightning_sgd._run.protocols import LAST_ITERATE
 from lightning_sgd._tensors.batches import tensors_in
 from lightning_sgd._tensors.shards import full_tensor, is_sharded, local_part, own_rows
 from lightning_sgd.strategies._comm.collectives import Collectives
@@ -17,11 +18,16 @@ _TRAINER_STATE = ("optimizer_states", "callbacks", "loops", "hyper_parameters")
 
 
 class SavedWeights:
-    """The state dictionary that Lightning received, and its entries before any hook changed them."""
+    """The state dictionary that Lightning received, and its entries before any hook changed them.
+
+    Attributes:
+        replacements: What the file's ``state_dict`` holds in place of some entries, by the module's names.
+    """
 
     def __init__(self, state: Mapping[str, Any]) -> None:
         self.state, self._entries = state, dict(state)
         self._names = {id(x): name for name, x in state.items() if isinstance(x, Tensor)}
+        self.replacements: Mapping[str, Tensor] = {}
 
     @property
     def is_intact(self) -> bool:
@@ -80,6 +86,23 @@ class SavedWeights:
         return {
             k: replace(x, omitted, is_deep=k not in _TRAINER_STATE) for k, x in checkpoint.items()
         }
+
+    def with_replacements(self, checkpoint: dict[str, Any]) -> dict[str, Any]:
+        """Return the checkpoint with the :attr:`replacements`, and the replaced entries if a run can resume from it."""
+        values, state = self.replacements, checkpoint.get("state_dict")
+        if not values or not state:
+            return checkpoint
+        # The module's hook may have renamed or cast the entries since.
+        names = {key: key if key in values else self._name_of(key, state, values) for key in state}
+        replaced = {key: state[key] for key, name in names.items() if name in values}
+        # Copies, because an asynchronous writer may outlast the next step. Tied weights are copied once.
+        likes = {values[names[key]]: entry for key, entry in replaced.items()}
+        copies = {value: value.to(like, copy=True) for value, like in likes.items()}
+        new = {key: copies[values[names[key]]] for key in replaced}
+        checkpoint = {**checkpoint, "state_dict": {**state, **new}}
+        if "optimizer_states" in checkpoint:
+            checkpoint[LAST_ITERATE] = replaced
+        return checkpoint
 
     def missing_trainable(self, checkpoint: Mapping[str, Any], module: nn.Module) -> list[str]:
         """Return the trainable parameters that the checkpoint holds neither by name nor by value."""

@@ -132,6 +132,7 @@ class RankCheckpoints:
         part = None
         if "optimizer_states" in checkpoint and self.method.replicas:
             checkpoint, part = self._with_own_part(rank, checkpoint)
+        checkpoint = self.written.with_replacements(checkpoint)
         is_dumped, self.written = bool(self.written.state), SavedWeights({})
         if exchange is None and rank.global_rank:
             return
@@ -260,7 +261,9 @@ class RankCheckpoints:
                 run = self._run_for(rank, saved, resumes)
                 is_own = contents.is_complete(saved, *run)
                 self.restored = frozenset(saved.get("state_dict", ())) if is_own else None
-                mine = contents.for_rank(saved, rank.global_rank, *run, readers)
+                mine = contents.for_rank(
+                    contents.as_trained(saved), rank.global_rank, *run, readers
+                )
                 if not is_unedited(path):
                     mine, edited = with_edits(saved, mine)
                     if rank.global_rank == 0 and is_saved_again(path):

@@ -563,6 +563,10 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         self._checkpoints.written = SavedWeights(state)
         return state
 
+    def save_instead(self, values: Mapping[str, Tensor]) -> None:
+        """Write these entries into the checkpoint that is being assembled, but resume from those that they replace."""
+        self._checkpoints.written.replacements = values
+
     def rank_state(self, checkpoint: dict[str, Any]) -> dict[str, Any]:
         """Return the checkpoint with this rank's own weights, and without the frozen ones that all ranks share."""
         return self._evaluation.own_state(self._module, checkpoint, self._checkpoints.written)

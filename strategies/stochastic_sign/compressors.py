@@ -233,7 +233,7 @@ class ProxSign(Sign):
         strength: Regularization strength [λ], on the scale of one gradient entry. Omit it for constraints.
         l2_strength: Factor of half the squared norm in an elastic net [λ₂].
         bounds: Lower and upper bound of a box.
-        clamp_at_zero: Stop at zero where a step would pass it; with a constraint, stay within the bounds.
+        clamp_at_zero: With a penalty, stop at zero instead of crossing it. With a constraint, stay within the bounds.
         num_sampled: Number of operators from the list that a step averages.
 
     Example:
@@ -249,7 +249,7 @@ class ProxSign(Sign):
         strength: float = STRENGTH,
         l2_strength: float = 0.0,
         bounds: tuple[float, float] = BOUNDS,
-        clamp_at_zero: bool = False,
+        clamp_at_zero: bool = True,
         num_sampled: int = 1,
     ) -> None:
         self.penalty = checked_penalty(regularizer, strength, l2_strength, bounds)
@@ -273,7 +273,7 @@ class ProxSign(Sign):
         for row in rows:
             for param, view in zip(tensors, replica.gradients.views(row), strict=True):
                 view.copy_(signprox_direction(param.detach(), view, lrs[id(param)], penalty))
-        if self.clamp_at_zero:
+        if self.clamp_at_zero and not penalty.is_zero:
             self._signs = [param.detach().sign().to(torch.int8) for param in tensors]
 
     def finish(self, replica: GradientReplica) -> None:

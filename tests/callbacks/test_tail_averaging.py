@@ -98,7 +98,7 @@ def test_a_monitor_that_counts_steps_is_not_asked_for_their_number(tmp_path):
 @pytest.mark.parametrize(("start", "every"), [(0, 1), (2, 1), (0.5, 1), (3, 2)])
 @pytest.mark.oracle
 def test_it_is_the_mean_of_the_tail(tmp_path, start, every, settings):
-    callback = TailAveraging(start, every)
+    callback = TailAveraging(start, every, keep_average=False)
     module, points, running = fit(tmp_path, callback, precision="64-true", **settings)
     first = int(start * len(points)) if isinstance(start, float) else start
     expected = np.mean([point.numpy() for point in points[first + every - 1 :: every]], axis=0)
@@ -180,10 +180,11 @@ class Interrupted(Evaluated):
 
 @pytest.mark.parametrize("how", ["error", "signal", "save"])
 @pytest.mark.skipif(IS_OLDER, reason="uses `save_on_exception`")
-def test_a_checkpoint_from_the_middle_of_a_validation(tmp_path, how):
+@pytest.mark.parametrize("keeps", ["auto", False])
+def test_a_checkpoint_from_the_middle_of_a_validation(tmp_path, how, keeps):
     module, path = Interrupted(how, tmp_path), Path()
     callbacks = [
-        TailAveraging(3),
+        average := TailAveraging(3, keep_average=keeps),
         path,
         ModelCheckpoint(tmp_path, "{step}", save_on_exception=True, save_top_k=-1),
     ]
@@ -192,10 +193,13 @@ def test_a_checkpoint_from_the_middle_of_a_validation(tmp_path, how):
     with nullcontext() if how == "save" else pytest.raises((RuntimeError, SystemExit)):
         running.fit(module, batches(), batches())
     file = next(tmp_path.glob("middle.ckpt" if how == "save" else "*.ckpt"))
-    saved = torch.load(file, weights_only=True)["state_dict"]
-    assert torch.equal(torch.cat([x.flatten() for x in saved.values()]), path.points[-1])
+    saved = torch.load(file, weights_only=True)
+    last = saved["callbacks"][average.state_key]["last_iterate"] if keeps else saved["state_dict"]
+    assert torch.equal(torch.cat([x.flatten() for x in last.values()]), path.points[-1])
     torch.testing.assert_close(flat_average(file), torch.stack(path.points[3:]).mean(0))
-    assert torch.equal(flat(module), path.points[-1])
+    model = flat_average(file) if keeps else path.points[-1]
+    assert torch.equal(torch.cat([x.flatten() for x in saved["state_dict"].values()]), model)
+    assert torch.equal(flat(module), model)
 
 
 def resumable():
@@ -269,7 +273,8 @@ class Ordered(BatchSampler):
 
 
 def test_statistics_are_those_that_torch_finds_for_the_average(tmp_path):
-    module, _, running = fit(tmp_path, TailAveraging(5), module=Normalized(), data=ordered)
+    average = TailAveraging(5, keep_average=False)
+    module, _, running = fit(tmp_path, average, module=Normalized(), data=ordered)
     running.save_checkpoint(tmp_path / "end.ckpt")
     trained = {name: x.clone() for name, x in module.state_dict().items()}
     found = average_of(tmp_path / "end.ckpt")
@@ -339,10 +344,9 @@ def test_another_module_is_tested_as_it_is(tmp_path):
 
 
 def test_a_checkpoint_is_evaluated_with_its_average(tmp_path):
-    _, _, running = fit(tmp_path, TailAveraging(9))
+    _, _, running = fit(tmp_path, TailAveraging(9, keep_average=False))
     running.save_checkpoint(tmp_path / "with.ckpt")
-    with pytest.warns(UserWarning, match="not the average"):
-        running.save_checkpoint(tmp_path / "without.ckpt", weights_only=True)
+    running.save_checkpoint(tmp_path / "without.ckpt", weights_only=True)
     later = trainer(tmp_path, callbacks=[TailAveraging(2)])  # other settings than in training
     module = Evaluated()
     with pytest.warns(UserWarning, match="callbacks used to create the checkpoint"):
@@ -441,7 +445,8 @@ def test_averages_of_ranks_go_on_with_another_number_of_ranks(tmp_path, strategy
 def test_a_training_in_other_processes_brings_its_average_back(tmp_path):
     # As in a notebook: Lightning brings back the weights alone.
     module = Evaluated()
-    running = trainer(tmp_path, strategy=gloo(20), devices=2, callbacks=[TailAveraging(2)])
+    average = TailAveraging(2, keep_average=False)
+    running = trainer(tmp_path, strategy=gloo(20), devices=2, callbacks=[average])
     running.fit(module, batches(), batches())
     weights = flat(module)
     later = trainer(tmp_path, callbacks=running.callbacks[:1])
@@ -499,7 +504,7 @@ def test_a_checkpoint_without_an_average_is_refused():
 
 def test_the_loss_of_the_average_is_lower_on_a_plateau(tmp_path):
     # What it is for: at a constant step the last weights wander about the minimum.
-    module, *_ = fit(tmp_path, callback := TailAveraging(), max_epochs=60)
+    module, *_ = fit(tmp_path, callback := TailAveraging(keep_average=False), max_epochs=60)
     everything = batches().dataset.tensors
     with torch.no_grad():
         last = loss_of(module.net, everything)

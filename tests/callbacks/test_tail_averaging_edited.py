@@ -130,7 +130,8 @@ def test_what_a_hook_does_to_the_average_is_shipped_tested_and_trained(tmp_path,
 
 @pytest.mark.parametrize("change", ["adapter merged", "parametrization removed"])
 def test_the_average_is_not_swapped_into_an_exported_model(tmp_path, change, caplog):
-    job = Job(tmp_path, 0, 1, lambda other: ("auto", [TailAveraging(5), other]), CHANGES[change])
+    average = TailAveraging(5, keep_average=False)
+    job = Job(tmp_path, 0, 1, lambda other: ("auto", [average, other]), CHANGES[change])
     job.start().fit()
     exported = job.module.behavior()
     job.trainer.validate(job.module, job.loaders[1], verbose=False)

@@ -60,12 +60,9 @@ def test_after_a_fit_in_other_processes(tmp_path):
     running.fit(module, batches(), batches())
     expected = reported(running)
     assert running.validate(module, batches(), verbose=False)[0]["val"] == expected
-    with pytest.warns(UserWarning, match="not the average that TailAveraging validated"):
-        running.save_checkpoint(tmp_path / "weights.ckpt", weights_only=True)
-    with average.in_place(module):
-        assert loss(module) == expected
-        running.save_checkpoint(tmp_path / "weights.ckpt", weights_only=True)
-    assert loss(module) != expected
+    assert loss(module) == expected
+    running.save_checkpoint(tmp_path / "weights.ckpt", weights_only=True)
+    assert loss(Validated.load_from_checkpoint(tmp_path / "weights.ckpt")) == expected
     module.load_state_dict(Validated().state_dict())
     trainer(tmp_path, callbacks=[average]).validate(module, batches(), verbose=False)
     assert loss(Validated()) == reported(module.trainer)
@@ -120,34 +117,52 @@ def test_a_run_that_continues_from_other_weights_starts_a_new_average(tmp_path):
         *(pytest.param(s, marks=pytest.mark.ranks) for s in (LocalSGDStrategy, HogwildStrategy)),
     ],
 )
-def test_a_weights_only_checkpoint_has_the_validated_loss(tmp_path, strategy):
-    saving = ModelCheckpoint(tmp_path, "weights", save_weights_only=True)
+def test_the_module_and_its_checkpoints_have_the_validated_loss(tmp_path, strategy):
+    savers = [
+        ModelCheckpoint(tmp_path, "weights", save_weights_only=True),
+        ModelCheckpoint(tmp_path, "full", monitor="step", mode="max"),
+    ]
     settings = {} if strategy is None else {"strategy": strategy(**FORK), "devices": 2}
     running = trainer(
-        tmp_path, callbacks=[TailAveraging(2), saving], enable_checkpointing=True, **settings
+        tmp_path, callbacks=[TailAveraging(2), *savers], enable_checkpointing=True, **settings
     )
     running.fit(module := Validated(), batches(), batches())
-    assert loss(module) != reported(running)
-    assert loss(Validated.load_from_checkpoint(saving.best_model_path)) == reported(running)
+    assert loss(module) == reported(running)
+    for name in "weights.ckpt", "full.ckpt":
+        assert loss(Validated.load_from_checkpoint(tmp_path / name)) == reported(running)
 
 
-def test_saving_weights_after_fit_warns_unless_they_are_the_average(tmp_path):
-    module, average, file = Validated(), TailAveraging(2), tmp_path / "weights.ckpt"
-    running = trainer(tmp_path, callbacks=[average])
+def test_without_keeping_the_average_is_saved_on_request(tmp_path):
+    module, file = Validated(), tmp_path / "weights.ckpt"
+    running = trainer(tmp_path, callbacks=[average := TailAveraging(2, keep_average=False)])
     running.fit(module, batches(), batches())
-    with pytest.warns(UserWarning, match="not the average that TailAveraging validated"):
-        running.save_checkpoint(file, weights_only=True)
-    assert loss(Validated.load_from_checkpoint(file)) == loss(module)
+    running.save_checkpoint(file, weights_only=True)
+    assert loss(Validated.load_from_checkpoint(file)) == loss(module) != reported(running)
     with average.in_place(module):
         running.save_checkpoint(file, weights_only=True)
     assert loss(Validated.load_from_checkpoint(file)) == reported(running)
     assert pickle.dumps(running)  # as a spawning strategy does
 
 
-def test_renamed_entries_do_not_pass_for_the_average(tmp_path):
+@pytest.mark.parametrize("weights_only", [False, True])
+@pytest.mark.parametrize("strategy", [str, LocalSGDStrategy])
+def test_a_hook_that_saves_a_submodule_saves_its_average(tmp_path, weights_only, strategy):
     class Renaming(Validated):
         def on_save_checkpoint(self, checkpoint):
             checkpoint["state_dict"] = self.net.state_dict()
+
+    saver = ModelCheckpoint(tmp_path, save_weights_only=weights_only)
+    settings = {"strategy": strategy() or "auto", "enable_checkpointing": True, "max_epochs": 1}
+    running = trainer(tmp_path, callbacks=[TailAveraging(2), saver], **settings)
+    running.fit(Renaming(), batches(), batches())
+    (loaded := Validated()).net.load_state_dict(torch.load(saver.best_model_path)["state_dict"])
+    assert loss(loaded) == reported(running)
+
+
+def test_renamed_copies_do_not_pass_for_the_average(tmp_path):
+    class Renaming(Validated):
+        def on_save_checkpoint(self, checkpoint):
+            checkpoint["state_dict"] = {k: x.clone() for k, x in self.net.state_dict().items()}
 
     callbacks = [TailAveraging(2), ModelCheckpoint(tmp_path, save_weights_only=True)]
     running = trainer(tmp_path, callbacks=callbacks, enable_checkpointing=True, max_epochs=1)
@@ -275,7 +290,7 @@ def test_the_average_resumes_exactly_across_freezing(tmp_path, frozen):
 
 
 def test_a_full_checkpoint_saved_inside_in_place_holds_the_average(tmp_path):
-    average, module = TailAveraging(), Regression(sgd)
+    average, module = TailAveraging(keep_average=False), Regression(sgd)
     running = trainer(tmp_path, callbacks=[average])
     running.fit(module, batches())
     running.save_checkpoint(tmp_path / "last.ckpt")

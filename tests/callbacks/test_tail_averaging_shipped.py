@@ -161,6 +161,48 @@ def test_only_the_average_in_use_can_be_kept(tmp_path):
         fit(tmp_path, TailAveraging(), TailAveraging(2, use_for=(), keep_average=True))
 
 
+@pytest.mark.parametrize("use_for", [(), ["test", "predict"]])
+def test_the_last_weights_stay_if_they_were_validated(tmp_path, use_for):
+    module, _ = fit(tmp_path, TailAveraging(use_for=use_for))
+    assert flat(module).equal(module.points[-1])
+
+
+def test_two_averages_in_use_are_both_evaluated(tmp_path):
+    averages = TailAveraging(2, use_for=["validate"]), TailAveraging(9, use_for=["test"])
+    module, run = fit(tmp_path, *averages)
+    run.test(module, batches(), verbose=False)
+    torch.testing.assert_close(module.seen["validated"], mean(module.points[2:]))
+    torch.testing.assert_close(module.seen["tested"], mean(module.points[9:]))
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_an_unused_average_continues_beside_a_kept_one(tmp_path, order):
+    averages = [TailAveraging(2), TailAveraging(4, use_for=())]
+    module, run = fit(tmp_path, *averages[::order])
+    run.fit_loop.max_epochs = 3
+    run.fit(module, batches(), batches())
+    with averages[1].in_place(module):
+        torch.testing.assert_close(flat(module), mean(module.points[4:]))
+
+
+@pytest.mark.parametrize("strategy", [str, LocalSGDStrategy])
+@pytest.mark.parametrize("is_edited", [False, True])
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_a_resume_continues_from_the_last_iterate_or_from_edits(tmp_path, is_edited, strategy):
+    saver = ModelCheckpoint(tmp_path)
+    settings = {"enable_checkpointing": True, "strategy": strategy() or "auto"}
+    first, _ = fit(tmp_path, TailAveraging(2), saver, **settings)
+    if is_edited:
+        checkpoint = torch.load(saver.best_model_path)
+        checkpoint["state_dict"] = {k: 2 * x for k, x in checkpoint["state_dict"].items()}
+        torch.save(checkpoint, saver.best_model_path)
+    expected = 2 * flat(first) if is_edited else first.points[-1]
+    for resuming in strategy() or "auto", "auto":
+        settings = {"resume": saver.best_model_path, "max_epochs": 3, "strategy": resuming}
+        fit(tmp_path, TailAveraging(2), Writes(), **settings)
+        assert torch.load(tmp_path / "start0").equal(expected)
+
+
 class Writes(Callback):
     """Saves in the workers, after the average was left in the module."""
 
@@ -187,9 +229,9 @@ def test_forked_ranks_ship_the_average_and_continue_from_the_last_iterate(tmp_pa
     def run(callback, **settings):
         return fit(tmp_path, callback, Writes(), devices=2, strategy=strategy(), **settings)[0]
 
-    plain = run(default := TailAveraging(2))
+    plain = run(default := TailAveraging(2, keep_average=False))
     last = flat(plain)
-    kept = run(callback := TailAveraging(2, keep_average=True))
+    kept = run(callback := TailAveraging(2))
     with default.in_place(plain):
         torch.testing.assert_close(
             [flat(kept), saved_weights(tmp_path / "end.ckpt")], 2 * [flat(plain)]

@@ -389,9 +389,8 @@ def test_a_function_follows_the_asynchronous_writes():
 
 
 def test_checkpoints_are_what_dump_checkpoint_returns(patches):
-    trainer, seen = make_trainer(), []
+    trainer = make_trainer()
     trainer.fit(BoringModel())
-    checkpoints.watch_weights_only_checkpoints(patches, lambda t, c: seen.append((t, set(c))))
     checkpoints.wrap_dump_checkpoint(
         patches,
         trainer,
@@ -400,10 +399,7 @@ def test_checkpoints_are_what_dump_checkpoint_returns(patches):
     for weights_only in (False, True):
         trainer.save_checkpoint("a.ckpt", weights_only=weights_only)
         assert torch.load("a.ckpt")["only"] is weights_only
-    [(saver, keys)] = seen
-    assert saver is trainer
-    assert "state_dict" in keys
-    assert "optimizer_states" not in keys
+        assert ("optimizer_states" in torch.load("a.ckpt")) is not weights_only
 
 
 def test_names_of_checkpoints_are_resolved(tmp_path):

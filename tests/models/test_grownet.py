@@ -323,6 +323,46 @@ def test_it_ends_with_the_best_stage(tmp_path):
     assert run.validate(model, val, verbose=False)[0]["val/loss"] == pytest.approx(best[0])
 
 
+def overfit(folder, callbacks, ckpt_path=None, patience=2, **settings):
+    """Train until the validation loss, which only the first stages lower, has stopped the run."""
+    val = loader(X, torch.randn(96, generator=torch.Generator().manual_seed(1)))
+    model = small(num_learners=9, patience=patience, lr=0.05)
+    settings |= {"callbacks": callbacks, "enable_checkpointing": True, "ckpt_path": ckpt_path}
+    return model, fit(folder, model, val=val, **settings)
+
+
+@pytest.mark.parametrize("every_n_epochs", [1, 2])
+@pytest.mark.parametrize("weights_only", [False, True])
+def test_the_last_checkpoint_holds_the_fitted_model(tmp_path, weights_only, every_n_epochs):
+    saver = ModelCheckpoint(tmp_path, save_last=True, save_weights_only=weights_only)
+    model, run = overfit(tmp_path, [saver], check_val_every_n_epoch=every_n_epochs)
+    assert 2 * model.num_fitted - 1 < run.current_epoch  # later stages were trained
+    names = {path.name for path in tmp_path.glob("*.ckpt")}
+    assert names == {f"epoch={run.current_epoch - 1}-step={run.global_step}.ckpt", "last.ckpt"}
+    for path in saver.best_model_path, saver.last_model_path:
+        assert_equal(torch.load(path)["state_dict"], weights(model))
+        assert_equal(weights(GrowNet.load_from_checkpoint(path)), weights(model))
+
+
+def test_a_checkpoint_that_a_metric_has_selected_keeps_its_stage(tmp_path):
+    saver = ModelCheckpoint(tmp_path, monitor="step", mode="max")
+    model, _ = overfit(tmp_path, [saver])
+    assert GrowNet.load_from_checkpoint(saver.best_model_path).num_fitted == model.num_fitted + 2
+
+
+@pytest.mark.filterwarnings("ignore:Checkpoint directory .* exists")
+@pytest.mark.parametrize("patience", [2, 4])
+def test_a_complete_run_resumes_from_its_last_stage(tmp_path, patience):
+    savers = [ModelCheckpoint(tmp_path / name) for name in ("resumed", "resumed", "whole")]
+    overfit(tmp_path, savers[:1])
+    resumed, run = overfit(tmp_path, savers[1:2], savers[0].best_model_path, patience)
+    whole, reference = overfit(tmp_path, savers[2:], patience=patience)
+    assert run.global_step == reference.global_step
+    assert_equal(weights(resumed), weights(whole))
+    ours, theirs = (torch.load(each.best_model_path)["grownet"] for each in savers[1:])
+    assert_equal(ours["last_stage"], theirs["last_stage"])
+
+
 def test_it_stops_by_itself(tmp_path):
     model = small(num_learner_epochs=2, num_corrective_epochs=3)
     run = fit(tmp_path, model)

@@ -135,14 +135,26 @@ def test_lasso_by_hand(implementation):
         (0.95, 0.25),
         lr=0.1,
         strength=0.3,
+        clamp_at_zero=False,
         **{**implementation, "fused": None},
     )
     expected = [(0.85, 0.15), (0.75, 0.05), (0.65, -0.05), (0.75, 0.05)]
     np.testing.assert_allclose(points, expected, atol=1e-12)
 
 
-def test_with_the_clamp_lasso_is_exactly_sparse(implementation):
-    settings = {"lr": 0.1, "strength": 0.3, "clamp_at_zero": True, **implementation, "fused": None}
+def test_by_default_a_constraint_holds_after_every_step(implementation):
+    settings = {"lr": 0.1, "regularizer": "nonnegative", **implementation, "fused": None}
+    points = descend(4, lambda w: tensor(1, 1), (0.25, -3.0), **settings)
+    np.testing.assert_allclose(points, [(0.15, 0), (0.05, 0), (0, 0), (0, 0)], atol=1e-12)
+
+
+def test_without_a_penalty_a_step_crosses_zero(implementation):
+    settings = {"lr": 0.1, "strength": 0.0, **implementation, "fused": None}
+    np.testing.assert_allclose(descend(1, lambda w: tensor(1), (0.03,), **settings), [[-0.07]])
+
+
+def test_by_default_lasso_is_exactly_sparse(implementation):
+    settings = {"lr": 0.1, "strength": 0.3, **implementation, "fused": None}
     points = descend(6, lambda w: w - tensor(1, 0.1), (0.95, 0.25), **settings)
     assert [second for _, second in points[2:]] == [0.0] * 4
 

@@ -50,7 +50,7 @@ def test_steps_are_the_signs_of_the_mean_of_sampled_operators(settings, momentum
     calls, generator = [], np.random.default_rng(0)
     points = [generator.normal(size=shape) for shape in ((4, 3), (5,))]
     params = [torch.nn.Parameter(torch.tensor(point)) for point in points]
-    settings = settings | {"num_sampled": 2, "momentum": momentum}
+    settings = settings | {"num_sampled": 2, "momentum": momentum, "clamp_at_zero": False}
     optimizer, averages = SignProx(params, 0.1, quadratics(calls), 0.7, **settings), {}
     for _ in range(20):
         for param in params:

@@ -276,7 +276,7 @@ def test_without_any_finite_gradient_training_stops(tmp_path):
 
 @pytest.mark.ranks
 def test_proximal_signs_make_weights_zero_on_all_ranks(tmp_path):
-    compressor = ProxSign("l1", strength=100.0, clamp_at_zero=True)
+    compressor = ProxSign("l1", strength=100.0)
     run = Run(tmp_path, strategy(compressor), Regression(plain), ranks=3, max_epochs=10)
     # Nothing outweighs such a penalty: each weight walks to zero, and then to and fro by coins.
     first = flat(Regression(plain))

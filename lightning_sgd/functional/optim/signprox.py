@@ -193,7 +193,7 @@ def signprox_point(
         grad: Gradient [g], of the same shape.
         lr: Learning rate [γ].
         penalty: The regulariser [r].
-        clamp: Stop at zero where the step would pass it; with a constraint, stay in its set.
+        clamp: With a penalty, stop at zero where the step would pass it; with a constraint, stay in its set.
 
     Example:
         >>> w, g = torch.tensor([0.003]), torch.tensor([0.1])
@@ -201,7 +201,7 @@ def signprox_point(
         [tensor([-0.0070]), tensor([0.])]
     """
     point = param - signprox_direction(param, grad, lr, penalty) * lr
-    if not clamp:
+    if not clamp or penalty.is_zero:
         return point
     if penalty.regularizer in CONSTRAINTS:
         return torch.clamp(point, *penalty.box)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
@@ -16,7 +16,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from lightning_sgd._inputs.validation import Words, expect, warn_at_user_line
-from lightning_sgd._lightning.modules import is_compiled
+from lightning_sgd._lightning.checkpoints import save_last_epoch_again
+from lightning_sgd._lightning.modules import attached_trainer, is_compiled
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.plugins import syncs_batchnorm
 from lightning_sgd._run.finding import diverged, result
@@ -98,6 +99,13 @@ def count_learners(number: int) -> str:
         ('1 learner', '2 learners')
     """
     return f"{number} learner{'' if number == 1 else 's'}"
+
+
+def _replace_ensemble(checkpoint: dict[str, Any], weights: Mapping[str, Tensor]) -> None:
+    """Put the weights of another stage into a checkpoint's ``state_dict``."""
+    state = checkpoint["state_dict"]
+    others = {name: x for name, x in state.items() if not name.startswith("ensemble.")}
+    checkpoint["state_dict"] = others | {f"ensemble.{name}": x for name, x in weights.items()}
 
 
 class PhasedModule(LightningModule):
@@ -246,6 +254,8 @@ class PhasedModule(LightningModule):
             )
             finding = result(f"stopped at {number}; the best stage had {best}.")
             if self._phase_of(self.trainer.current_epoch) is None:
+                if self._ends_with_earlier_stage:
+                    save_last_epoch_again(self.trainer)
                 self.restore_best_stage()
                 self._first_epoch = self.trainer.current_epoch
                 # A checkpoint that is written from now on has the optimizer of these weights.
@@ -265,7 +275,7 @@ class PhasedModule(LightningModule):
         return torch.optim.Adam(groups, fused=True if is_fused else None)
 
     def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
-        """Save the current phase and the weights of the best stage."""
+        """Save the current phase and the best stage, which becomes the checkpoint's model once training is complete."""
         checkpoint["grownet"] = {
             "phase": list(self._phase),
             "first_stage": self._first_stage,
@@ -273,6 +283,9 @@ class PhasedModule(LightningModule):
             "best": self._best,
             "is_judged": self._is_judged,
         }
+        if self._best is not None and self._ends_with_earlier_stage:
+            checkpoint["grownet"]["last_stage"] = self.ensemble.state_dict()
+            _replace_ensemble(checkpoint, self._best["weights"])
 
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Add the learners of the checkpoint, before their weights and their optimizer are loaded."""
@@ -280,6 +293,14 @@ class PhasedModule(LightningModule):
         self._first_stage, self._first_epoch = state["first_stage"], state["first_epoch"]
         self._begin(Phase(*state["phase"]))
         self._best, self._is_judged = state["best"], state["is_judged"]
+        if "last_stage" not in state:
+            return
+        trainer = attached_trainer(self)
+        if trainer is not None and trainer.state.fn == "fit" and not trainer.state.stopped:
+            _replace_ensemble(checkpoint, state["last_stage"])  # to which the optimizer belongs
+        else:
+            self.restore_best_stage()
+            self._first_epoch = checkpoint["epoch"]
 
     def train(self, mode: bool = True) -> PhasedModule:
         """Set the training mode. Frozen learners stay in evaluation mode."""
@@ -287,6 +308,14 @@ class PhasedModule(LightningModule):
         if mode and self._is_frozen:
             self.ensemble.learners[:-1].eval()
         return self
+
+    @property
+    def _ends_with_earlier_stage(self) -> bool:
+        """Whether training is complete, and the module has yet to return to its best stage."""
+        if self._best is None or not self._is_judged:
+            return False
+        is_complete = self._phase_of(self.trainer.current_epoch) is None
+        return is_complete and self._best["num_learners"] < len(self.ensemble.learners)
 
     def _judge_stage(self) -> None:
         """Validate the finished stage if Lightning has not.
