@@ -97,8 +97,9 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         wire_dtype: Precision of messages between neighbours: ``full``, or ``bfloat16`` to halve the traffic. With
             ``bfloat16``, gossip reaches consensus only to about 2⁻⁸ of the largest weight; the mean and global averages
             stay exact.
-        buffers: How to treat floating-point buffers, such as batch norm statistics, at global averages: ``average``
-            them, keep them ``local``, or copy from ``rank0``.
+        buffers: What happens to buffers at global averages. ``auto`` averages normalization statistics, keeps
+            non-persistent buffers local, and copies the others from rank 0. Or treat all alike: ``average`` them, keep
+            them ``local``, or copy from ``rank0``.
         optimizer_state: What happens to each rank's optimizer state at global averages: ``match`` the rows and columns
             of Adam's second moments every 16 steps, ``keep`` it, ``reset`` it, or ``average`` it too. ``auto`` matches
             them if there is a period.
@@ -158,7 +159,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         loss_smoothing: float = 0.9,
         order: MixingOrder = "adapt_then_combine",
         wire_dtype: WireType = "full",
-        buffers: BufferPolicy = "average",
+        buffers: BufferPolicy = "auto",
         optimizer_state: OptimizerStatePolicy | Auto = "auto",
         initial_weights: InitialWeights = "broadcast",
         sigterm_every_n_batches: int | None = None,

@@ -77,8 +77,9 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         average: What to average when ``period`` is null: each rank's ``last`` model, or its ``tail`` average from
             ``tail_start`` on.
         tail_start: Start of the tail, as a step or a fraction of all steps.
-        buffers: How to treat floating-point buffers, such as batch norm statistics, when models are averaged:
-            ``average`` them, keep them ``local``, or copy from ``rank0``. Large ones skip some compressed rounds.
+        buffers: What happens to buffers when models are averaged. ``auto`` averages normalization statistics, keeps
+            non-persistent buffers local, and copies the others from rank 0. Or treat all alike: ``average`` them, keep
+            them ``local``, or copy from ``rank0``. Large ones skip some compressed rounds.
         optimizer_state: What happens to each rank's optimizer state when models are averaged during training: ``match``
             the rows and columns of Adam's second moments every 16 steps, ``keep`` it, ``reset`` it, or ``average`` it
             too. ``auto`` matches them if there is a period.
@@ -138,7 +139,7 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         warmup_steps: int = 0,
         average: WhatToAverage = "last",
         tail_start: int | float = 0.5,
-        buffers: BufferPolicy = "average",
+        buffers: BufferPolicy = "auto",
         optimizer_state: OptimizerStatePolicy | Auto = "auto",
         initial_weights: InitialWeights = "broadcast",
         sigterm_every_n_batches: int | None = None,

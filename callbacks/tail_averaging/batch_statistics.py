@@ -2,38 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from contextlib import closing
 from typing import Any, Literal, TypeAlias
 
-from lightning.pytorch import LightningModule, Trainer
+from lightning.pytorch import Trainer
 from lightning.pytorch.trainer.states import TrainerFn
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm
 from torch.utils.data import DataLoader
 
 from lightning_sgd._run._message import detail
 from lightning_sgd._run.observer import observe
-from lightning_sgd._run.random_states import random_states_kept
-from lightning_sgd._tensors.devices import seed_torch
 from lightning_sgd._tensors.shards import is_sharded
+from lightning_sgd.callbacks._monitoring.batch_norms import (
+    batch_norms,
+    estimate_statistics,
+    is_frozen,
+    statistics_of,
+)
 from lightning_sgd.callbacks._monitoring.extra_batches import (
     NeedsLossFunction,
-    evaluate_layers,
-    forward_pass,
     obstacle_to_extra_batches,
-    side_effect_free,
     spread_batches,
 )
-from lightning_sgd.callbacks._monitoring.module_state import training_devices
 from lightning_sgd.callbacks.tail_averaging.averaged_weights import (
     average_over_ranks,
     named_tensors,
 )
 
 BatchNormPolicy: TypeAlias = Literal["recalibrate", "average", "keep"]
-
-STATISTICS = ("running_mean", "running_var")
 
 
 class AverageStatistics:
@@ -104,8 +99,10 @@ class AverageStatistics:
     def refresh(self, trainer: Trainer, num_updates: int) -> None:
         """Recompute the estimates if due, on all ranks and with the average in place."""
         if self.is_due(trainer, num_updates):
-            module = trainer.lightning_module
-            self.values = estimate_statistics(trainer, module, self._num_batches, self._frozen)
+            loader: DataLoader[Any] = trainer.train_dataloader  # type: ignore[assignment]  # a single one, see `attach`
+            batches = spread_batches(trainer, loader, self._num_batches)
+            self.values = estimate_statistics(trainer, batches, self._frozen)
+            average_over_ranks(list(self.values.values()), trainer)
             self.num_updates = num_updates
 
     def describe(self, module: nn.Module) -> str:
@@ -136,61 +133,3 @@ class AverageStatistics:
         self.values, self.num_updates = dict(state["statistics"]), state["statistics_of"]
         self._frozen = list(state.get("frozen_norms", ()))
         self._preprocessing = set(state.get("preprocessing", ()))
-
-
-def batch_norms(module: nn.Module, frozen: Collection[str] = ()) -> dict[str, _BatchNorm]:
-    """Return the batch norm layers that have running statistics and are not named in ``frozen``."""
-    return {
-        name: part
-        for name, part in module.named_modules()
-        if isinstance(part, _BatchNorm) and part.running_mean is not None and name not in frozen
-    }
-
-
-def is_frozen(layer: nn.Module) -> bool:
-    """Return whether a forward pass leaves the running statistics unchanged."""
-    if not isinstance(layer, _BatchNorm):  # replaced during the run, as by a FrozenBatchNorm2d
-        return True
-    return not (layer.training and layer.track_running_stats) or layer.momentum == 0
-
-
-def statistics_of(module: nn.Module, frozen: Collection[str] = ()) -> dict[str, Tensor]:
-    """Return the means and variances that batch normalisation keeps, by name."""
-    return {
-        f"{name}.{key}".removeprefix("."): getattr(layer, key)
-        for name, layer in batch_norms(module, frozen).items()
-        for key in STATISTICS
-    }
-
-
-def estimate_statistics(
-    trainer: Trainer, module: LightningModule, num_batches: int, frozen: Collection[str] = ()
-) -> dict[str, Tensor]:
-    """Estimate means and variances at the present weights, by forward passes of training batches.
-
-    Each is the mean over the batches, as ``torch.optim.swa_utils.update_bn`` computes it. The module has the mode of
-    training, but dropout is off, as where the statistics are used. Nothing else is changed, random states included.
-
-    Args:
-        trainer: In training, on all ranks.
-        module: The module.
-        num_batches: Number of batches, shared out over the ranks; at most one epoch.
-        frozen: Names of layers that keep their statistics.
-    """
-    loader: DataLoader[Any] = trainer.train_dataloader  # type: ignore[assignment]  # a single one, see the caller
-    devices = training_devices(trainer)
-    with random_states_kept(devices), side_effect_free(module, train_mode=True, loader=loader):
-        evaluate_layers(module)
-        # Augmentation is the same every time, so that a resumed training finds the same statistics.
-        seed_torch(trainer.global_rank, devices)
-        for layer in batch_norms(module, frozen).values():
-            # Without momentum a layer averages over all batches, and the first one replaces the old statistics. They
-            # are not reset, so that a layer which these batches skip keeps them.
-            layer.get_buffer("num_batches_tracked").zero_()
-            layer.momentum, layer.training = None, True
-        with closing(spread_batches(trainer, loader, num_batches)) as batches:
-            for batch in batches:
-                forward_pass(trainer, module, batch)
-        found = {name: x.detach().clone() for name, x in statistics_of(module, frozen).items()}
-    average_over_ranks(list(found.values()), trainer)
-    return found

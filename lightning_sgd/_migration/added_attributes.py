@@ -67,17 +67,16 @@ from lightning_sgd.strategies._averaging.parameter_averaging import (
 )
 from lightning_sgd.strategies._averaging.rounds import Round, Rounds, RoundSettings
 from lightning_sgd.strategies._checkpoints.saved_weights import SavedWeights
-from lightning_sgd.strategies._core.common_model import CommonModel
 from lightning_sgd.strategies._core.evaluation import Evaluation
 from lightning_sgd.strategies._core.payload import Payload
 from lightning_sgd.strategies._core.rank_checkpoints import RankCheckpoints
 from lightning_sgd.strategies._core.traffic_log import TrafficLog
 from lightning_sgd.strategies._core.unwrapped import UnwrappedStrategy
-from lightning_sgd.strategies._guards.blend_check import BlendCheck
 from lightning_sgd.strategies._guards.reload_history import History, LineChecksums, Sampler
 from lightning_sgd.strategies._guards.reload_watch import ReloadWatch
 from lightning_sgd.strategies._stopping.failed_loaders import FailedLoaders
 from lightning_sgd.strategies._stopping.grace_period import GracePeriod
+from lightning_sgd.strategies._weights.buffers import FollowedBuffers
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters, SteppedBy
 from lightning_sgd.strategies.byzantine.byzantine import ByzantineStrategy
 from lightning_sgd.strategies.byzantine.dropped_gradients import DroppedGradients
@@ -229,7 +228,6 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "_arguments": lambda old: RuleChoice(old.rule, None),
         "_choice": attrgetter("_arguments"),
     },
-    CommonModel: {"blends": lambda old: BlendCheck(vars(old)["_named_buffers"])},
     DPSign: {"ledger": lambda _: PrivacyLedger()},
     DroppedGradients: {
         "_faults": lambda old: FaultLog(vars(old)["_num_byzantine"], 0.0),
@@ -241,6 +239,7 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "_resumed_from": None,
     },
     Evaluation: {"_validation": None},
+    FollowedBuffers: {"by_kind": False},
     GossipPGAStrategy: {"lr_compensation": False},
     GracePeriod: {"_early_signals": None, "_patches": lambda _: Patches()},
     LocalSGDStrategy: {"lr_compensation": False, "_longest_period": _longest_period},

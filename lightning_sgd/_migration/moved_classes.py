@@ -4,7 +4,7 @@ import sys
 from importlib import import_module
 from importlib.machinery import ModuleSpec
 from importlib.util import module_from_spec
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 from torch import Tensor
 
@@ -36,7 +36,7 @@ from lightning_sgd.strategies._core.traffic_log import TrafficLog
 from lightning_sgd.strategies._guards.reload_history import History, Sampler
 from lightning_sgd.strategies._guards.reload_watch import ReloadWatch
 from lightning_sgd.strategies._stopping.grace_period import GracePeriod
-from lightning_sgd.strategies._weights.hook_edits import FollowedBuffers
+from lightning_sgd.strategies._weights.buffers import FollowedBuffers
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 from lightning_sgd.strategies._weights.replica_layout import ReplicaLayout
 
@@ -77,6 +77,8 @@ MOVED: dict[str, object] = {
     "strategies._base.traffic_log.TrafficLog": TrafficLog,
     "strategies._comm.round_means.Mean": Mean,
     "strategies._comm.round_means.PackedMean": PackedMean,
+    "strategies._guards.blend_check.BlendCheck": SimpleNamespace,  # nothing reads it any more
+    "strategies._weights.hook_edits.FollowedBuffers": FollowedBuffers,
     # PrioritySampling could leave these subclasses in the checkpoints of 0.1.0.
     "sampling.loss_recorder.Overheard": Tensor,
     "sampling.loss_recorder.TrackedTensor": Tensor,

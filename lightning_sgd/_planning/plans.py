@@ -397,11 +397,11 @@ class Plan:
         else:
             path = f"lightning_sgd.{self.method.name}"
             run = self.training
-            like_ddp = "rank0" if run.buffer_bytes else "local"
+            keeps_buffers = run.changing_bytes and not run.buffer_bytes  # as DDP did in that run
             settings = {
                 "period": self.choice.period,
                 "compression": self.compression,
-                "buffers": run.changing_bytes and like_ddp,
+                "buffers": "local" if keeps_buffers else None,
                 "fragments": self.overlaps and self.fragments,
                 "ranks_per_replica": self.ranks_per_replica > 1 and "node",
                 "save_distributed_checkpoint": self.save_distributed_checkpoint,

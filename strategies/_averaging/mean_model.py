@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Literal, TypeAlias
 
 import torch
@@ -20,15 +20,21 @@ from lightning_sgd.functional.distributed.buffer_rounds import (
 )
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, elements, real, unique
 from lightning_sgd.functional.distributed.step_time import BYTES_PER_ELEMENT
+from lightning_sgd.strategies._averaging.fresh_statistics import FreshStatistics
 from lightning_sgd.strategies._averaging.round_means import average_narrow, packed_buckets
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
-from lightning_sgd.strategies._comm.fingerprints import short_hash
+from lightning_sgd.strategies._comm.fingerprints import checksums, short_hash
 from lightning_sgd.strategies._comm.finite_means import FiniteMeans
 from lightning_sgd.strategies._core.common_model import CommonModel
+from lightning_sgd.strategies._weights.buffers import ModuleBuffers
 from lightning_sgd.strategies._weights.hook_edits import combine_, discrete_tensors
-from lightning_sgd.strategies._weights.parameters import OptimizerParameters, state_tensors
+from lightning_sgd.strategies._weights.parameters import (
+    OptimizerParameters,
+    copy_all_,
+    state_tensors,
+)
 
-BufferPolicy: TypeAlias = Literal["average", "local", "rank0"]
+BufferPolicy: TypeAlias = Literal["auto", "average", "local", "rank0"]
 OptimizerStatePolicy: TypeAlias = Literal["match", "keep", "reset", "average"]
 
 
@@ -39,18 +45,24 @@ class MeanModel(CommonModel):
     compare their checksums before each use of the common model, and average only those that differ. Likewise, a buffer
     is sent only once it has been seen to differ, so attention masks and frozen batch norm statistics never are.
     Integers and masks have no mean, and are taken from rank 0: masks in every round, integers for the common model.
+    Under the policy ``auto``, every round takes all buffers but normalization statistics from rank 0.
 
     Args:
         exchange: Connects the ranks; ``None`` on one rank, whose ``model_to_average`` is the mean.
         model_to_average: Returns this rank's model as it enters the mean; ``None`` for the parameters themselves.
+
+    Attributes:
+        statistics: Estimates batch statistics for the common model, if those of training do not fit its weights.
     """
+
+    statistics: FreshStatistics | None = None
 
     def __init__(
         self,
         exchange: Collectives | None,
         optimizers: Sequence[Optimizer],
         parameters: Sequence[Tensor],
-        buffers: Callable[[], Mapping[str, Tensor]],
+        buffers: ModuleBuffers,
         model_to_average: Callable[[OptimizerParameters], Sequence[Tensor] | None],
         buffer_policy: BufferPolicy,
         state_policy: OptimizerStatePolicy,
@@ -74,6 +86,8 @@ class MeanModel(CommonModel):
         """Whether weights or buffers may differ from the common ones."""
         if self.is_closed:
             return False
+        if self.statistics is not None and self._has_trained:
+            return True
         if self.exchange is None:
             return any(self.model_to_average(replica) is not None for replica in self.replicas)
         if self._weights_differ or (self._has_trained and self._presumed_constant()):
@@ -127,7 +141,8 @@ class MeanModel(CommonModel):
             trained = {tensor for each in self.replicas for tensor in each.tensors}
             layers = [part for part in module.modules() if trained.isdisjoint(part.parameters())]
             buffers = unique([x for layer in layers for x in layer.buffers(recurse=False)])
-            self._average_buffers(self._compare_in_round(buffers), Purpose.ROUND)
+            others = self._take_discrete(self._differing_in_round(buffers), Purpose.ROUND)
+            self._average_buffers(others, Purpose.ROUND)
             self._varying_names -= self._names(buffers)  # until a checksum differs again
 
     def average(self, replica: OptimizerParameters, *, measure: bool = False) -> Tensor | None:
@@ -155,16 +170,28 @@ class MeanModel(CommonModel):
         """Continue with buffers and optimizer state as the policies say; large buffers skip compressed rounds."""
         if self.exchange is not None:
             if replica.index == 0 and self.buffer_policy != "local":
-                self.follow_new_buffers()
-                self._compare_in_round(_without(self._buffers, self._varying_buffers))
-                if periods := self._periods(buffers := self._varying_buffers, compression):
-                    # Of those that differ now, since a resumed run knows of no others.
-                    buffers = self.exchange.differing(buffers, self._step)
-                    periods = self._periods(buffers, compression)
-                due = [x for x in buffers if num_rounds % periods.get(x, 1) == 0]
-                self._average_buffers(due, Purpose.ROUND)
-                self._buffers_diverged = len(due) < len(buffers)
+                self._end_round_of_buffers(self.exchange, compression, num_rounds)
             self._average_state(self.exchange, replica)
+
+    def _end_round_of_buffers(
+        self, exchange: Collectives, compression: str | None, num_rounds: int
+    ) -> None:
+        self.follow_new_buffers()
+        unknown = _without(self._buffers, self._varying_buffers)
+        discrete = self._find_discrete(self._differing_in_round(unknown))
+        buffers = self._varying_buffers
+        if periods := self._periods(buffers, compression):
+            # Of those that differ now, since a resumed run knows of no others.
+            buffers = exchange.differing(buffers, self._step)
+            periods = self._periods(buffers, compression)
+        skipped = [x for x in buffers if num_rounds % periods.get(x, 1)]
+        # Rank 0's pointer or flag would not fit this rank's queue or table.
+        layers = set(map(_layer_of, self._names(skipped)))
+        waiting = [x for name, x in self.copied_buffers().items() if _layer_of(name) in layers]
+        for buffer in _without(discrete, waiting):
+            exchange.broadcast_(buffer, Purpose.ROUND, self._step)
+        self._average_buffers(_without(buffers, skipped), Purpose.ROUND)
+        self._buffers_diverged = bool(skipped)
 
     def _large(self, buffers: Sequence[Tensor]) -> dict[Tensor, str]:
         """Name those that are not sent with the normalization statistics."""
@@ -177,7 +204,7 @@ class MeanModel(CommonModel):
         if compression is None or not (large := self._large(buffers)):
             return {}
         # By layer: the sums and the counts of a codebook are of no use apart.
-        layers, sizes = {x: name.rpartition(".")[0] for x, name in large.items()}, Counter[str]()
+        layers, sizes = {x: _layer_of(name) for x, name in large.items()}, Counter[str]()
         for buffer, layer in layers.items():
             sizes[layer] += buffer.nbytes
         count = sum(x.numel() for x in {x for each in self.replicas for x in each.tensors})
@@ -216,6 +243,28 @@ class MeanModel(CommonModel):
                 replica.is_shared, _ = self.exchange.meet(Purpose.CONSENSUS, self._step, mine)
 
     def _load(self) -> None:
+        self._load_mean()
+        self._load_statistics()
+
+    def _load_statistics(self) -> None:
+        """Replace the batch statistics by those of the weights in place, combined as the policy says."""
+        if self.statistics is None:
+            return
+        fresh = self.statistics.estimate(self._weights_hash())
+        buffers = list(fresh)
+        self._back_up(buffers)
+        self._placed = {x: placed for x, placed in self._placed.items() if x not in fresh}
+        self.identical = _without(self.identical, buffers)
+        copy_all_(buffers, list(fresh.values()))
+        if self.exchange is not None and self.buffer_policy != "local":
+            self._average_buffers(self.exchange.differing(buffers, self._step), Purpose.CONSENSUS)
+
+    def _weights_hash(self) -> int:
+        weights = [x for replica in self.replicas for x in replica.tensors]
+        sums = checksums(weights) if self.exchange is None else self.exchange.checksums(weights)
+        return short_hash(str(sums).encode())
+
+    def _load_mean(self) -> None:
         for replica in self.replicas:
             if (source := self.model_to_average(replica)) is None and replica.is_shared:
                 continue
@@ -244,28 +293,46 @@ class MeanModel(CommonModel):
             self._average_buffers(self._varying_buffers, Purpose.CONSENSUS)
         combine_(self.exchange, _without(differing, buffers), Purpose.CONSENSUS, self._step)
 
-    def _compare_in_round(self, buffers: Sequence[Tensor]) -> list[Tensor]:
-        """Take masks that differ from rank 0, and return the buffers that must be averaged; integers stay local."""
+    def _differing_in_round(self, buffers: Sequence[Tensor]) -> list[Tensor]:
+        """Return the buffers that differ between ranks, without the integers that stay local in a round."""
         assert self.exchange is not None
-        compared = [x for x in buffers if real(x).is_floating_point() or x.dtype == torch.bool]
-        return self._take_discrete(self.exchange.differing(compared, self._step), Purpose.ROUND)
+        copied = set(self.copied_buffers().values())
+        compared = [
+            x
+            for x in buffers
+            if x in copied or real(x).is_floating_point() or x.dtype == torch.bool
+        ]
+        return self.exchange.differing(compared, self._step)
+
+    def _find_discrete(self, differing: Sequence[Tensor]) -> list[Tensor]:
+        """Return the integers and masks, and note that the other buffers vary."""
+        assert self.exchange is not None
+        discrete = discrete_tensors(self.exchange, differing, self._named_buffers(), self._step)
+        self._varying_names |= self._names(_without(differing, discrete))
+        return discrete
 
     def _take_discrete(self, differing: Sequence[Tensor], purpose: Purpose) -> list[Tensor]:
         """Take integers and masks from rank 0; note and return the other buffers."""
         assert self.exchange is not None
-        discrete = discrete_tensors(self.exchange, differing, self._named_buffers(), self._step)
+        discrete = self._find_discrete(differing)
         for buffer in discrete:
             self.exchange.broadcast_(buffer, purpose, self._step)
-        others = _without(differing, discrete)
-        self._varying_names |= self._names(others)
-        return others
+        return _without(differing, discrete)
 
     def _average_buffers(self, buffers: Sequence[Tensor], purpose: Purpose) -> None:
+        """Average floating-point buffers, or copy them from rank 0, as the policy says."""
+        copied = buffers if self.buffer_policy == "rank0" else [*self.copied_buffers().values()]
+        averaged = _without(buffers, copied)
+        self._exchange_buffers(averaged, purpose, from_first=False)
+        self._exchange_buffers(_without(buffers, averaged), purpose, from_first=True)
+
+    def _exchange_buffers(
+        self, buffers: Sequence[Tensor], purpose: Purpose, *, from_first: bool
+    ) -> None:
         exchange, step, large = self.exchange, self._step, list(self._large(buffers))
         assert exchange is not None
-        self.blends.sample(buffers if self.buffer_policy == "average" else ())
         for flat, dtype in packed_buckets(_without(buffers, large), large):
-            if self.buffer_policy == "rank0":
+            if from_first:
                 for buffer in flat.buffers:
                     exchange.broadcast_(wire := buffer.to(dtype), purpose, step)
                     buffer.copy_(wire)
@@ -278,7 +345,6 @@ class MeanModel(CommonModel):
             if isinstance(exchange, FiniteMeans):
                 exchange.check(flat, purpose, step)
             flat.unpack()
-        self.blends.compare(self._parameters)
 
     def _average_state(self, exchange: Collectives, replica: OptimizerParameters) -> None:
         if exchange.peers.num_ranks == 1:
@@ -300,6 +366,10 @@ class MeanModel(CommonModel):
             flat.pack()
             exchange.peers.all_reduce_mean(flat, Purpose.STATE, replica.num_steps)
             flat.unpack()
+
+
+def _layer_of(name: str) -> str:
+    return name.rpartition(".")[0]
 
 
 def _without(tensors: Sequence[Tensor], others: Sequence[Tensor]) -> list[Tensor]:

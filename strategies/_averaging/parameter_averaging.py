@@ -23,6 +23,7 @@ from lightning_sgd._lightning.loops import skips_backward
 from lightning_sgd._planning.round_costs import MAX_PRODUCT, MIN_REPLICAS, advised_periods
 from lightning_sgd._run._message import detail
 from lightning_sgd._run.finding import Finding
+from lightning_sgd.callbacks._monitoring.batch_norms import batch_norms
 from lightning_sgd.functional.distributed.local_sgd import PeriodSchedule
 from lightning_sgd.functional.distributed.outer_optimizer import (
     MakeOptimizer,
@@ -36,6 +37,7 @@ from lightning_sgd.functional.distributed.traffic import PeakBytes
 from lightning_sgd.strategies._averaging.choices import Auto, SavedRun, saved_run
 from lightning_sgd.strategies._averaging.compensation import RAISE_IT, ScaledStep
 from lightning_sgd.strategies._averaging.drift_control import NUM_KEPT_COPIES, DriftControl
+from lightning_sgd.strategies._averaging.fresh_statistics import FreshStatistics
 from lightning_sgd.strategies._averaging.gradient_means import average_gradients, average_inside
 from lightning_sgd.strategies._averaging.mean_model import (
     BufferPolicy,
@@ -58,7 +60,7 @@ from lightning_sgd.strategies._core.unwrapped import InitialWeights, StartMethod
 from lightning_sgd.strategies._guards.optimizer_checks import MasterWeightCheck, SharedUpdateCheck
 from lightning_sgd.strategies._guards.reload_watch import ReloadWatch
 from lightning_sgd.strategies._weights.agreement import verify_trainable
-from lightning_sgd.strategies._weights.hook_edits import FollowedBuffers
+from lightning_sgd.strategies._weights.buffers import FollowedBuffers
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 from lightning_sgd.strategies._weights.replica_layout import refuse_other_shards
 
@@ -110,7 +112,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         **settings: Any,
     ) -> None:
         super().__init__(**settings)
-        expect_one_of(buffers, BufferPolicy, "buffers", "The default is 'average'.")
+        expect_one_of(buffers, BufferPolicy, "buffers", "The default is 'auto'.")
         remedy = "The default is 'auto'."
         expect_one_of(optimizer_state, OptimizerStatePolicy | Auto, "optimizer_state", remedy)
         switches = {"lr_compensation": lr_compensation, "drift_correction": drift_correction}
@@ -258,7 +260,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             self.exchange,
             self.optimizers,
             list(self._module.parameters()),
-            FollowedBuffers(self._module),
+            FollowedBuffers(self._module, by_kind=self.buffer_policy == "auto"),
             self.model_to_average,
             self.buffer_policy,
             self.state_policy,
@@ -341,6 +343,8 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             average_inside(self._layout.inside, replica)
         if replica.num_steps < self.warmup_steps and self._peers is not None:
             average_gradients(self._peers, replica, self._phases)
+            assert self.common_model is not None
+            self.common_model.copy_buffers()
         elif self._drift is not None:
             self._drift.before_step(replica)
 
@@ -381,7 +385,15 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
                 f"{type(self).__name__}: a further `fit` resets the outer optimizer, like the inner one. Pass "
                 "`ckpt_path` to resume exactly."
             )
+        if self._statistics is not None:
+            self._statistics.attach()
         super().on_train_start()
+
+    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+        """Show the batch to the estimate of the batch statistics."""
+        super().on_train_batch_start(batch, batch_idx)
+        if self._statistics is not None:
+            self._statistics.note_batch(batch)
 
     def _warn_of_long_period(self) -> None:
         count = self.num_replicas
@@ -413,6 +425,10 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             self._rounds.matchings = [self._make_matching(x, self._peers) for x in self.replicas]
         self._scaled_steps = {}
         self._drift = self._make_drift_control()
+        if self.make_outer is not None and batch_norms(self._module):
+            assert self.common_model is not None
+            is_averaged = self.buffer_policy in ("auto", "average")
+            self.common_model.statistics = FreshStatistics(self._trainer, is_averaged=is_averaged)
         step = self._phases
         step.join(Phase.BEFORE_UPDATE, self._follow_origins)
         if self.num_replicas > 1:
@@ -422,6 +438,10 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         if len(self.replicas) > 1:
             step.join(Phase.BATCH_START, self._defer_joint_round)
             step.join(Phase.AFTER_TRAINING_STEP, self._run_joint_round)
+
+    @property
+    def _statistics(self) -> FreshStatistics | None:
+        return None if self.common_model is None else self.common_model.statistics
 
     def _make_matching(self, replica: OptimizerParameters, peers: Collectives) -> MomentMatching:
         return MomentMatching(
@@ -491,6 +511,8 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         for meter in self._rounds.meters:
             for displacement in meter.displacements.values():
                 displacement.release()
+        if self._statistics is not None:
+            self._statistics.release()
         super().teardown()
 
     def finalize(self) -> None:
@@ -685,12 +707,17 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         if not self.has_failed_rank:
             self._wait()
         drift = {} if self._drift is None else self._drift.own_state()
-        return self._rounds.own_state(key) | drift
+        state = self._rounds.own_state(key) | drift
+        if self._statistics is not None:
+            state["batch_statistics"] = self._statistics.state_dict()
+        return state
 
     def _load_own_state(self, state: Mapping[str, Any], key: str | None = None) -> None:
         self._rounds.load_own_state(state, key)
         if self._drift is not None:
             self._drift.load_own_state(state)
+        if self._statistics is not None and "batch_statistics" in state:
+            self._statistics.load_state_dict(state["batch_statistics"])
 
     @property
     def _saved_copies(self) -> tuple[int, int]:
@@ -701,7 +728,8 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         self, state: Mapping[str, Any], exchange: Collectives
     ) -> Mapping[str, Any]:
         """Combine the tensors of a state dictionary over the ranks."""
-        return contents.mean_over_ranks(state, exchange, self.num_replica_steps)
+        copied = {} if self.common_model is None else self.common_model.copied_buffers()
+        return contents.mean_over_ranks(state, exchange, self.num_replica_steps, copied)
 
     def start_from_common(self) -> None:
         """Start every rank from the mean."""

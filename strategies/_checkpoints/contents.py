@@ -107,13 +107,16 @@ def without_common(
     return {key: rest(value) for key, value in checkpoint.items() if key != "optimizer_states"}
 
 
-def mean_over_ranks(state: Mapping[str, Any], exchange: Collectives, step: int) -> dict[str, Any]:
-    """Combine the tensors of a state dictionary over the ranks, which call this together."""
+def mean_over_ranks(
+    state: Mapping[str, Any], exchange: Collectives, step: int, copied: Collection[str] = ()
+) -> dict[str, Any]:
+    """Combine the tensors of a state dictionary over the ranks, which call this together; copy some from rank 0."""
     # Sorted: ModelPruning orders its entries by a set of strings, and so differently in each process.
     names = sorted(name for name, x in state.items() if isinstance(x, Tensor))
     mean = with_copies(dict(state), exchange.differing([state[name] for name in names], step))
     copies = unique([mean[name] for name in names if mean[name] is not state[name]])
-    combine_(exchange, copies, Purpose.CONSENSUS, step)
+    from_first = [mean[name] for name in names if name in copied]
+    combine_(exchange, copies, Purpose.CONSENSUS, step, copied=from_first)
     return mean
 
 

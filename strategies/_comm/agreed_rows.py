@@ -201,6 +201,11 @@ class AgreedRows(AllToAll):
         rows = content.view(mine.dtype).to(mine.device)
         return rows[[rank for rank in range(self.num_ranks) if rank not in missing]]
 
+    def bytes_from(self, source: int, mine: Tensor, purpose: Purpose, step: int) -> Tensor | None:
+        """Return a rank's vector of bytes; ``None`` if it is missing."""
+        content, missing = self.agreed_rows(mine.cpu(), purpose, step, source)
+        return None if source in missing else content[source].to(mine.device, copy=True)
+
     def gather_hashes(self, number: int, purpose: Purpose, step: int) -> list[int]:
         """Gather a hash from every rank on every rank; ``UNKNOWN`` for those that are missing."""
         content, missing = self.agreed_rows(bytes_of(torch.tensor([number])), purpose, step)

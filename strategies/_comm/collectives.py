@@ -296,13 +296,20 @@ class Collectives:
         self._broadcast([copy.view(-1).view(torch.uint8)], purpose, step)
         tensor.copy_(copy)
 
-    def _broadcast(self, buffers: Sequence[Tensor], purpose: Purpose, step: int) -> None:
+    def bytes_from(self, source: int, mine: Tensor, purpose: Purpose, step: int) -> Tensor | None:
+        """Return a rank's vector of bytes, which may overwrite ``mine``; ``None`` if that rank is lost."""
+        self._broadcast([mine], purpose, step, source)
+        return mine
+
+    def _broadcast(
+        self, buffers: Sequence[Tensor], purpose: Purpose, step: int, source: int = 0
+    ) -> None:
         self._enter(purpose, step)
         for buffer in buffers:
             wire = self._to_wire(buffer, step)
             with self.timed(purpose, step):
                 pending = InFlight(step=step)
-                dist.broadcast(wire, group_src=0, group=self._group_for(wire))
+                dist.broadcast(wire, group_src=source, group=self._group_for(wire))
                 self._count(*broadcast_traffic(wire.nbytes, self.num_ranks))
                 self._wait(pending)
             self._from_wire(wire, buffer, purpose, step)

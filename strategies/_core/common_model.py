@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Iterator, Sequence, Set
 from contextlib import contextmanager
 from typing import Any
 
@@ -13,13 +13,18 @@ from torch import Tensor
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import checksums
 from lightning_sgd.strategies._comm.roll_call import RollCall
-from lightning_sgd.strategies._guards.blend_check import BlendCheck
 from lightning_sgd.strategies._guards.reload_watch import ReloadWatch
-from lightning_sgd.strategies._weights.hook_edits import (
+from lightning_sgd.strategies._weights.buffers import (
     FollowedBuffers,
+    ModuleBuffers,
+    from_bytes,
+    to_bytes,
+)
+from lightning_sgd.strategies._weights.hook_edits import (
     add_edit_,
     combine_,
     is_unedited,
+    refuse_sparse,
 )
 from lightning_sgd.strategies._weights.parameters import clone_all, copy_all_
 from lightning_sgd.strategies._weights.views import copier, with_copies
@@ -39,10 +44,10 @@ class CommonModel(ABC):
 
     exchange: Collectives | None
 
-    def __init__(self, buffers: Callable[[], Mapping[str, Tensor]]) -> None:
+    def __init__(self, buffers: ModuleBuffers) -> None:
         self._named_buffers, self._has_buffers = buffers, bool(buffers())
         self.combines_weights = True  # that hooks have edited on all ranks
-        self.adopts_buffers, self.blends = True, BlendCheck(buffers)
+        self.adopts_buffers = True
         # This rank's values of the replaced tensors, while the common values are in place.
         self._own: dict[Tensor, Tensor] | None = None
         self._placed: dict[Tensor, Tensor] = {}  # the common values, to recognize edits of hooks
@@ -85,6 +90,20 @@ class CommonModel(ABC):
         if buffers.adopt(exchange, self.roll_call if self.adopts_buffers else None, self._step):
             self._has_buffers = True
             self.mark_diverged()
+
+    def copied_buffers(self) -> dict[str, Tensor]:
+        """Return the buffers that come from one rank, by name."""
+        return self._named_buffers.copied() if self._has_buffers else {}
+
+    def copy_buffers(self) -> None:
+        """Continue training with rank 0's values of these buffers; a collective if there are any."""
+        if self.exchange is None or not (copied := self.copied_buffers()):
+            return
+        if differing := self.exchange.differing(list(copied.values()), self._step):
+            refuse_sparse(differing, copied)
+            content = to_bytes(differing)
+            self.exchange.broadcast_(content, Purpose.STATE, self._step)
+            copy_all_(differing, from_bytes(content, differing))
 
     def _back_up(self, tensors: Sequence[Tensor], common: Sequence[Tensor] = ()) -> None:
         """Copy tensors before :meth:`_load` overwrites them with ``common``, unless that is permanent."""
@@ -169,7 +188,8 @@ class CommonModel(ABC):
         if self.roll_call.find_absent():  # what only some ranks do stays with them, as under DDP
             return {}
         edited = {x: x.detach().clone() for x in self.exchange.differing(weights, self._step)}
-        combine_(self.exchange, list(edited), Purpose.CONSENSUS, self._step)
+        copied = self.copied_buffers().values()
+        combine_(self.exchange, list(edited), Purpose.CONSENSUS, self._step, copied=copied)
         return edited
 
     def restore_edits(self) -> None:

@@ -6,6 +6,7 @@ from torch import Tensor, nn
 
 from lightning_sgd.functional.distributed.buffer_rounds import STATISTICS
 from lightning_sgd.strategies._comm.fingerprints import checksums
+from lightning_sgd.strategies._weights.buffers import ModuleBuffers
 from lightning_sgd.strategies._weights.views import is_plain
 
 
@@ -48,7 +49,10 @@ class Payload:
         return found
 
     def _checksums(self) -> dict[str, tuple[int, int]]:
-        named = {k: x for k, x in self._module.named_buffers() if is_plain(x) and not x.is_meta}
+        named = {
+            k: x for k, x in ModuleBuffers(self._module, by_kind=True)().items() if is_plain(x)
+        }
+        named = {k: x for k, x in named.items() if not x.is_meta}
         named = {k: x for k, x in named.items() if x.is_floating_point() or x.is_complex()}
         pairs = zip(named.items(), checksums(list(named.values())), strict=True)
         return {name: (x.nbytes, checksum) for (name, x), checksum in pairs}

@@ -78,6 +78,9 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
     _takes_shards: ClassVar[bool] = False
     """Whether a replica may be sharded by FSDP2."""
 
+    _trusts_first_rank: ClassVar[bool] = True
+    """Whether the other ranks may train on what rank 0 has computed from its data."""
+
     against_sync_batchnorm: ClassVar[str]
     """Why batch statistics must not be exchanged in the forward pass, and what to do instead."""
 
@@ -335,6 +338,8 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         self._repeat_initial_weights()
         step = self._phases
         step.join(Phase.GRADIENTS_READY, self._repeat_initial_weights)
+        if self._trusts_first_rank and not self.num_replica_steps:
+            step.join(Phase.GRADIENTS_READY, self._copy_first_buffers)
         if self.shared_stop is not None:  # of a finder's trial that has failed
             self.shared_stop.remove()
         if self.exchange is not None:
@@ -365,6 +370,12 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         )
         self.exchange.traffic = setup
         return False
+
+    def _copy_first_buffers(self, *_: object) -> bool:
+        """Let all ranks start from one version of the buffers that the first batch fills, such as a codebook."""
+        assert self.common_model is not None
+        self.common_model.copy_buffers()
+        return True
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Return the loss, or a constant if there is none, so that this rank steps together with the others."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from enum import IntEnum
 from itertools import compress
 from typing import Any, Literal, TypeAlias
 
@@ -18,21 +19,22 @@ from torch.optim import Optimizer
 
 from lightning_sgd._inputs.validation import expect_one_of
 from lightning_sgd._run.checks import check_data_loader
-from lightning_sgd._tensors.devices import lower_median
+from lightning_sgd._tensors.devices import lower_median, to_host
 from lightning_sgd.functional.distributed.flat_buffers import real
 from lightning_sgd.functional.robust.robust_statistics import finite_median, most_frequent
 from lightning_sgd.strategies._checkpoints import contents
 from lightning_sgd.strategies._checkpoints.saved_weights import SavedWeights
-from lightning_sgd.strategies._comm.all_to_all import AllToAll
+from lightning_sgd.strategies._comm.all_to_all import UNKNOWN, AllToAll
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import checksums, layout
 from lightning_sgd.strategies._core.common_model import CommonModel
 from lightning_sgd.strategies._core.unwrapped import UnwrappedStrategy
 from lightning_sgd.strategies._weights.agreement import agree_on_weights
-from lightning_sgd.strategies._weights.hook_edits import FollowedBuffers, is_mask, refuse_sparse
+from lightning_sgd.strategies._weights.buffers import FollowedBuffers, from_bytes, to_bytes
+from lightning_sgd.strategies._weights.hook_edits import is_mask, refuse_sparse
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters, clone_all, copy_all_
 
-BufferRule: TypeAlias = Literal["median", "mean", "rank0", "local"]
+BufferRule: TypeAlias = Literal["auto", "median", "mean", "rank0", "local"]
 
 RULES: Mapping[str, Callable[[Tensor], Tensor]] = {
     "median": lambda x: finite_median(x).where(x.isfinite().any(0), lower_median(x, 0)),
@@ -48,6 +50,10 @@ class AgreedBuffers(CommonModel):
     Args:
         exchange: Connects the ranks; ``None`` on one rank, where nothing happens.
         rule: How floating-point buffers are combined; of integers and masks the most frequent value is taken.
+            It does not apply to those that ``buffers`` copies from one rank.
+
+    Attributes:
+        named_ranks: Those that a warning has called faulty. Buffers are not copied from them.
     """
 
     exchange: AllToAll | None
@@ -55,7 +61,7 @@ class AgreedBuffers(CommonModel):
     def __init__(
         self,
         exchange: AllToAll | None,
-        buffers: Callable[[], Mapping[str, Tensor]],
+        buffers: FollowedBuffers,
         rule: BufferRule,
         step: Callable[[], int],
         parameters: Sequence[Tensor],
@@ -63,6 +69,7 @@ class AgreedBuffers(CommonModel):
         super().__init__(buffers)
         self.exchange, self.rule, self.step, self.parameters = exchange, rule, step, parameters
         self.buffers, self._is_diverged, self.combines_weights = buffers, False, False
+        self.named_ranks: set[int] = set()
 
     @property
     def is_diverged(self) -> bool:
@@ -75,13 +82,10 @@ class AgreedBuffers(CommonModel):
         self.identical = []
 
     def _load(self) -> None:
-        buffers = list(self.buffers().values())
-        agreed = self.agree(buffers)
-        self.identical = [buffer for buffer in buffers if buffer not in agreed]
+        agreed = self.agree(self.buffers())
+        self.identical = [buffer for buffer in self.buffers().values() if buffer not in agreed]
         self._back_up(list(agreed), list(agreed.values()))
-        self.blends.sample(agreed)
         copy_all_(list(agreed), list(agreed.values()))
-        self.blends.compare(self.parameters)
 
     def _weights(self) -> list[Tensor]:
         return list(self.parameters)
@@ -91,24 +95,43 @@ class AgreedBuffers(CommonModel):
         return self.step()
 
     def _combine_edits(self) -> dict[Tensor, Tensor]:
-        agreed = self.agree(list(self.buffers().values())) if self.is_diverged else {}
+        agreed = self.agree(self.buffers()) if self.is_diverged else {}
         edited = {buffer: buffer.clone() for buffer in agreed}
         copy_all_(list(agreed), list(agreed.values()))
         return edited | super()._combine_edits()
 
-    def agree(self, tensors: Sequence[Tensor]) -> dict[Tensor, Tensor]:
-        """Return the combined value of each tensor that differs between ranks; the others are not sent."""
+    def agree(self, named: Mapping[str, Tensor]) -> dict[Tensor, Tensor]:
+        """Return the combined value of each buffer that differs between ranks; the others are not sent."""
+        tensors = list(named.values())
         if not tensors or self.exchange is None or self.rule == "local":
             return {}
         mine = torch.tensor(checksums(tensors), device=tensors[0].device)
         rows = self._gather(self.exchange, mine, tensors)
         differing = list(compress(tensors, (rows != rows[0]).any(dim=0).tolist()))
         refuse_sparse(differing, self.buffers())
+        copied = {named[name] for name in self.copied_buffers() if name in named}
+        taken = self._take_from_one(self.exchange, [x for x in differing if x in copied])
+        differing = [x for x in differing if x not in copied]
         agreed = clone_all(differing)
         views = list(map(real, agreed))
         self._combine([x for x in views if x.is_floating_point()], torch.float64)
         self._combine([x for x in views if not x.is_floating_point()], torch.int64)
-        return dict(zip(differing, agreed, strict=True))
+        return taken | dict(zip(differing, agreed, strict=True))
+
+    def _take_from_one(self, exchange: AllToAll, tensors: Sequence[Tensor]) -> dict[Tensor, Tensor]:
+        """Return the values of the first rank that was not named, and whose values are as finite as anyone's."""
+        if not tensors:
+            return {}
+        claims = exchange.gather_hashes(_worst_value(tensors), Purpose.CONSENSUS, self.step())
+        present = [rank for rank, claim in enumerate(claims) if claim != UNKNOWN]
+        for source in sorted(present, key=lambda rank: (rank in self.named_ranks, claims[rank])):
+            content = exchange.bytes_from(source, to_bytes(tensors), Purpose.CONSENSUS, self.step())
+            if content is None:
+                continue
+            values = from_bytes(content, tensors)
+            if _worst_value(values) <= claims[source]:  # a faulty rank may claim anything
+                return dict(zip(tensors, values, strict=True))
+        return {}
 
     def _combine(self, tensors: Sequence[Tensor], dtype: torch.dtype) -> None:
         if not tensors or self.exchange is None:
@@ -125,6 +148,24 @@ class AgreedBuffers(CommonModel):
         return exchange.gather_rows(mine, Purpose.CONSENSUS, self.step(), same)
 
 
+class _Value(IntEnum):
+    """Infinities are better than NaN, because a mask has them on every rank."""
+
+    FINITE = 0
+    INFINITE = 1
+    NAN = 2
+
+
+def _worst_value(tensors: Sequence[Tensor]) -> _Value:
+    floats = [x for x in map(real, tensors) if x.is_floating_point()]
+    # float8 has no comparisons.
+    wide = (x.float() if x.itemsize == 1 else x for x in floats)
+    found = to_host([torch.stack([x.isnan().any(), x.isinf().any()]) for x in wide])
+    if any(has_nan for has_nan, _ in found):
+        return _Value.NAN
+    return _Value.INFINITE if any(has_inf for _, has_inf in found) else _Value.FINITE
+
+
 class EqualReplicasStrategy(UnwrappedStrategy, ABC):
     """Trains replicas whose weights are bitwise identical after every optimizer step.
 
@@ -132,7 +173,7 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
     weights are compared by hashes before each of these; checkpoints hold weights once.
 
     Args:
-        buffers: How floating-point buffers are combined for evaluation and checkpoints.
+        buffers: How buffers are combined for evaluation and checkpoints.
         **settings: Those of the base class.
     """
 
@@ -144,10 +185,7 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
 
     def __init__(self, *, buffers: BufferRule, **settings: Any) -> None:
         super().__init__(**settings)
-        remedy = (
-            "Use 'mean' to average buffers across ranks, or 'median' to tolerate a faulty rank."
-        )
-        expect_one_of(buffers, BufferRule, "buffers", remedy)
+        expect_one_of(buffers, BufferRule, "buffers", "The default is 'auto'.")
         self.buffer_rule = buffers
 
     # Hooks of a subclass.
@@ -186,10 +224,12 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
 
     def make_common_model(self) -> AgreedBuffers:
         """Create the buffers on which all ranks agree; weights are equal anyway."""
-        buffers, params = FollowedBuffers(self._module), list(self._module.parameters())
-        return AgreedBuffers(
-            self.exchange, buffers, self.buffer_rule, lambda: self.num_replica_steps, params
-        )
+        rule = self.buffer_rule
+        buffers = FollowedBuffers(self._module, by_kind=rule == "auto")
+        if rule == "auto":
+            rule = "mean" if self._trusts_first_rank else "median"
+        params = list(self._module.parameters())
+        return AgreedBuffers(self.exchange, buffers, rule, lambda: self.num_replica_steps, params)
 
     # Training.
 
@@ -210,10 +250,11 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
 
     def agree(self) -> None:
         """Compare the weights of all ranks, and give those of the majority to the others."""
-        if self.can_exchange and self.exchange is not None:
-            agree_on_weights(
+        if self.can_exchange and self.exchange is not None and self.common_model is not None:
+            diverged = agree_on_weights(
                 self.exchange, self._module, self.equal_optimizers, self.num_replica_steps
             )
+            self.common_model.named_ranks.update(diverged)
 
     @contextmanager
     def paused_for_hooks(self) -> Iterator[None]:
@@ -254,5 +295,5 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
         names = [] if common is None else [name for name in common.buffers() if name in state]
         if common is None or not names:
             return state
-        agreed = common.agree([state[name] for name in names])
+        agreed = common.agree({name: state[name] for name in names})
         return {**state, **{name: agreed.get(state[name], state[name]) for name in names}}

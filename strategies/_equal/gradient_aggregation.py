@@ -43,6 +43,7 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
     against_sync_batchnorm = (
         "It lets a faulty rank reach the others. For small batches, use GroupNorm."
     )
+    _trusts_first_rank = False
 
     def __init__(self, *, workers: Workers, **settings: Any) -> None:
         super().__init__(**settings)

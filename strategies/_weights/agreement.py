@@ -28,6 +28,7 @@ from lightning_sgd.strategies._comm.fingerprints import (
     weights_fingerprint,
 )
 from lightning_sgd.strategies._comm.objects import broadcast
+from lightning_sgd.strategies._weights.buffers import from_bytes
 from lightning_sgd.strategies._weights.hook_edits import refuse_sparse
 from lightning_sgd.strategies._weights.parameters import copy_all_
 
@@ -230,8 +231,4 @@ def _copy_usual(
             f"The optimizers of the ranks have different states after step {step}, and no majority agrees. Resume "
             "from the last checkpoint."
         )
-    parts = torch.split(rows[prints.index(usual)], [tensor.nbytes for tensor in tensors])
-    copy_all_(
-        tensors,
-        [p.clone().view(t.dtype).view(t.shape) for p, t in zip(parts, tensors, strict=True)],
-    )
+    copy_all_(tensors, from_bytes(rows[prints.index(usual)], tensors))

@@ -1,13 +1,13 @@
 """Follow what user code does to the tensors of a module."""
 
-from collections.abc import Collection, Iterable, Mapping, Sequence, Set
+from collections.abc import Iterable, Mapping, Sequence, Set
 
 import torch
 from lightning.pytorch import Callback
 from lightning.pytorch.utilities import rank_zero_warn
-from torch import Tensor, nn
+from torch import Tensor
 
-from lightning_sgd._inputs.validation import Words, expect, warn_at_user_line
+from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd._lightning.namespaces import KNOWN_PACKAGES
 from lightning_sgd._tensors.batches import tensors_in
 from lightning_sgd._tensors.devices import chunks, to_host
@@ -15,62 +15,6 @@ from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.functional.distributed.buffer_rounds import STATISTICS
 from lightning_sgd.functional.distributed.flat_buffers import elements
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
-from lightning_sgd.strategies._comm.fingerprints import layout
-from lightning_sgd.strategies._comm.roll_call import RollCall
-
-
-class FollowedBuffers:
-    """Returns the buffers of a module by name, also those that were rebound by assignment.
-
-    Ranks must exchange tensors of equal shapes, so a buffer is followed only while it keeps its shape and type.
-    """
-
-    def __init__(self, module: nn.Module) -> None:
-        self.module, self._buffers = module, dict(module.named_buffers())
-        self._lost = (
-            dict(module.named_buffers(remove_duplicate=False)).keys() - self._buffers.keys()
-        )
-
-    def __call__(self) -> Mapping[str, Tensor]:
-        for name, new in self.module.named_buffers(remove_duplicate=False):
-            if (old := self._buffers.get(name)) is None:
-                continue
-            if new is old or (new.shape, new.dtype) == (old.shape, old.dtype):
-                self._buffers[name] = new
-            elif name not in self._lost:
-                self._lose(self._persistent([name]))
-        return self._buffers
-
-    def adopt(self, exchange: Collectives, roll_call: RollCall | None, step: int) -> bool:
-        """Follow new buffers, such as pruning masks, if all ranks have them; tell whether there are any.
-
-        All ranks call this together, and communicate only if they have a new buffer.
-        """
-        named = dict(self.module.named_buffers(remove_duplicate=False))
-        names = [name for name in named if name not in self._buffers and name not in self._lost]
-        new = {name: named[name] for name in self._persistent(names)}
-        if roll_call is not None and not new:
-            roll_call.pass_step()
-        is_everywhere = bool(new) and roll_call is not None and not roll_call.find_absent()
-        if is_everywhere and exchange.all_equal(layout(new.items()), step):
-            self._buffers |= new
-            return True
-        self._lose(new)
-        return False
-
-    def _persistent(self, names: Collection[str]) -> list[str]:
-        """Return those in the ``state_dict``; the others, such as caches, stay local without a warning."""
-        saved = self.module.state_dict() if names else {}
-        self._lost.update(name for name in names if name not in saved)
-        return [name for name in names if name in saved]
-
-    def _lose(self, names: Iterable[str]) -> None:
-        for name in names:
-            self._lost.add(name)
-            warn_at_user_line(
-                f"The buffer `{name}` is new, or has changed its shape or type, so each rank keeps its own. "
-                "To have it combined over the ranks, register it in its final shape before training."
-            )
 
 
 def refuse_sparse(differing: Iterable[Tensor], named: Mapping[str, Tensor]) -> None:
@@ -108,11 +52,18 @@ def discrete_tensors(
     return [x for x, has_mean in zip(tensors, flags, strict=True) if not has_mean]
 
 
-def combine_(exchange: Collectives, tensors: Sequence[Tensor], purpose: Purpose, step: int) -> None:
-    """Replace tensors by their mean over the ranks; integers and masks by those of rank 0, as DDP does."""
-    discrete = set(discrete_tensors(exchange, tensors, {}, step))
+def combine_(
+    exchange: Collectives,
+    tensors: Sequence[Tensor],
+    purpose: Purpose,
+    step: int,
+    *,
+    copied: Iterable[Tensor] = (),
+) -> None:
+    """Replace tensors by their mean over the ranks; integers, masks and ``copied`` ones by those of rank 0."""
+    from_first = {*discrete_tensors(exchange, tensors, {}, step), *copied}
     for tensor in tensors:  # one by one: a float64 buffer for a whole model may not fit
-        if tensor in discrete:
+        if tensor in from_first:
             exchange.broadcast_(tensor, purpose, step)
         else:
             exchange.average_([tensor], purpose, step)

@@ -120,8 +120,9 @@ class ByzantineStrategy(GradientAggregationStrategy):
             ``drop`` them all and warn, or ``raise``. A GradScaler first skips steps, until its scale is 1 or less.
         attack: Simulated attack: what the workers in ``byzantine_ranks`` send instead of their gradients.
         byzantine_ranks: Ranks that carry out the simulated attack; on one device, micro-batches.
-        buffers: How to combine floating-point buffers, such as batch norm statistics, for evaluation and
-            checkpoints: ``median``, ``mean``, copy from ``rank0``, or keep them ``local``.
+        buffers: The buffers of evaluation and checkpoints. ``auto`` takes the median of normalization statistics, keeps
+            non-persistent buffers local, and copies the others from the first rank that does not look faulty. Or treat
+            all alike: ``median``, ``mean``, copy from ``rank0``, or keep them ``local``.
         robust_metrics: Whether values logged with ``sync_dist=True`` become medians over the ranks instead of means,
             and decisions such as early stopping are made by majority, so that one rank's NaN does not stop training.
         audit_every: Interval in steps at which a second rank recomputes one shard and the weights of all ranks are
@@ -176,7 +177,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
         nonfinite: Nonfinite = "drop",
         attack: Attack | None = None,
         byzantine_ranks: Sequence[int] = (),
-        buffers: BufferRule = "median",
+        buffers: BufferRule = "auto",
         robust_metrics: bool = False,
         audit_every: int = 0,
         initial_weights: InitialWeights = "broadcast",
@@ -580,6 +581,15 @@ class ByzantineStrategy(GradientAggregationStrategy):
         warnings = [each for each in self.faults.findings() if each.severity == "warning"]
         self._store_warnings(self._trainer, warnings)
         self._drop_warnings.name_suspects(was_dropped=was_dropped)
+        self._distrust_suspects()
+
+    def _distrust_suspects(self) -> None:
+        """Take no buffer from the ranks of a replica that looks faulty; a single replica names micro-batches."""
+        if self.common_model is None or self.num_replicas == 1:
+            return
+        size = self._replica_size
+        for replica in self.faults.suspects():
+            self.common_model.named_ranks.update(range(replica * size, (replica + 1) * size))
 
     def _shard_of(self, peer: int) -> int:
         """Return the index of the shard that this rank's counterpart in a replica combines."""
@@ -675,6 +685,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
     def load_shared_state(self, state: dict[str, Any]) -> None:
         """Restore :meth:`shared_state`."""
         self.faults.evidence = Evidence(**copy.deepcopy(state.get("faults", {})))
+        self._distrust_suspects()
         for sharded, saved in zip(self._sharded, state.get("rules", []), strict=False):
             sharded.load_state_dict(saved)
         if self.attack is not None and "attack" in state:

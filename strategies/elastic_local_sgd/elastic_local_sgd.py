@@ -52,7 +52,7 @@ from lightning_sgd.strategies.elastic_local_sgd.link import Link
 from lightning_sgd.strategies.elastic_local_sgd.meetings import Meetings
 from lightning_sgd.strategies.elastic_local_sgd.rounds import CommittedModel
 
-ElasticBuffers: TypeAlias = Literal["average", "local"]
+ElasticBuffers: TypeAlias = Literal["auto", "average", "local"]
 
 
 @check_arguments
@@ -104,7 +104,8 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
             so that a step sends at most one.
         compression: Send each round's displacement as ``bf16``, or as ``int8``, ``int4``, ``int2`` or ``int1`` in
             blocks of 256, with error feedback. Null sends 32 bits per weight.
-        buffers: Whether to ``average`` floating-point buffers, such as batch norm statistics, or keep them ``local``.
+        buffers: ``auto`` averages normalization statistics, keeps non-persistent buffers local, and copies the others
+            from the first replica of each round. Or treat all alike: ``average`` them, or keep them ``local``.
         timeout: How long a replica tries to commit a round before it saves a checkpoint and raises an error. It must
             exceed the duration of a round, for which a joining replica waits.
         exchange_timeout: How long a connection between replicas may make no progress. It doubles whenever it expires
@@ -155,7 +156,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         outer_lr: float | None = None,
         fragments: int = 1,
         compression: Compression | None = None,
-        buffers: ElasticBuffers = "average",
+        buffers: ElasticBuffers = "auto",
         timeout: timedelta = timedelta(minutes=30),
         exchange_timeout: timedelta = timedelta(seconds=5),
         startup_timeout: timedelta = timedelta(minutes=1),
@@ -167,7 +168,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         *,
         lr_compensation: bool | Auto = "auto",
     ) -> None:
-        expect_one_of(buffers, ElasticBuffers, "buffers", "The default is 'average'.")
+        expect_one_of(buffers, ElasticBuffers, "buffers", "The default is 'auto'.")
         super().__init__(
             buffers=buffers,
             optimizer_state="keep",
@@ -535,12 +536,12 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         self._running.load_state_dict(state)
 
     def own_state(self) -> dict[str, Any]:
-        """Return the error feedback."""
-        return self._rounds.own_state()
+        """Return the error feedback and the batch statistics."""
+        return self._own_state()
 
     def load_own_state(self, state: dict[str, Any]) -> None:
-        """Restore the error feedback."""
-        self._rounds.load_own_state(state)
+        """Restore :meth:`own_state`."""
+        self._load_own_state(state)
 
     @property
     def _saved_copies(self) -> tuple[int, int]:

@@ -21,8 +21,9 @@ from lightning_sgd.strategies._averaging.round_means import average_narrow, pack
 from lightning_sgd.strategies._averaging.rounds import Rounds, RoundSettings
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import checksums
+from lightning_sgd.strategies._weights.buffers import ModuleBuffers, from_bytes, to_bytes
 from lightning_sgd.strategies._weights.hook_edits import have_means, is_unedited
-from lightning_sgd.strategies._weights.parameters import OptimizerParameters, copy_all_
+from lightning_sgd.strategies._weights.parameters import OptimizerParameters, clone_all, copy_all_
 from lightning_sgd.strategies._weights.views import is_plain
 
 if TYPE_CHECKING:
@@ -39,7 +40,7 @@ class CommittedModel(MeanModel):
 
     Args:
         exchange: Connects the ranks of this replica; ``None`` if it has one.
-        buffer_policy: ``average`` or ``local``.
+        buffer_policy: ``auto``, ``average`` or ``local``.
     """
 
     def __init__(
@@ -51,14 +52,13 @@ class CommittedModel(MeanModel):
         settings: RoundSettings,
         buffer_policy: BufferPolicy,
     ) -> None:
-        tensors = list(module.parameters()), lambda: dict(module.named_buffers())
+        tensors = list(module.parameters()), ModuleBuffers(module, by_kind=buffer_policy == "auto")
         super().__init__(exchange, [optimizer], *tensors, lambda _: None, buffer_policy, "keep")
         self.link, self.module, self.replica = link, module, self.replicas[0]
         self.rounds = Rounds(self.replicas, replace(settings, peers=link, is_elastic=True))
         self.round, self.num_fragments = self.rounds[0], settings.num_fragments
         assert self.round.origin is not None
         self.origin = self.round.origin
-        self.blends.remedy = 'Pass `buffers="local"` to let each replica keep its own.'
         self.committed_buffers: dict[str, Tensor] = {}
         buffers = self._averaged_buffers()
         self._initial_buffers = dict(zip(buffers, checksums(list(buffers.values())), strict=True))
@@ -111,7 +111,8 @@ class CommittedModel(MeanModel):
             self._has_warned = True
             rank_zero_warn(
                 f"Buffers such as `{min(self._names([*large]))}` take more bytes than the compressed weights. Every "
-                f"round sends them, because validation uses the last one. {self.blends.remedy}"
+                'round sends them, because validation uses the last one. Pass `buffers="local"` to let each replica '
+                "keep its own."
             )
 
         def commit() -> None:
@@ -120,9 +121,7 @@ class CommittedModel(MeanModel):
                 self.round.meter.discard()  # its displacement is not part of the mean
             if self.num_fragments == 1:
                 self.replica.share()
-            self.blends.sample(means if self.link.rank in self.link.contributors else ())
             copy_all_(list(map(elements, means)), list(means.values()))
-            self.blends.compare(self._parameters)
             # Only those that training changes: constant ones, such as attention masks, may be large.
             for (name, buffer), checksum in zip(named.items(), sums, strict=True):
                 has_changed = buffer in means or checksum != self._initial_buffers.get(name)
@@ -141,18 +140,35 @@ class CommittedModel(MeanModel):
         flat.pack()
         if not trainable.isdisjoint(differing):
             self.link.all_reduce_mean(flat, Purpose.CONSENSUS, self._step)
+        final |= self._final_statistics(flat)
 
         def commit() -> None:
             self._final = final | dict(zip(flat.tensors, flat.views, strict=True))
 
         return commit
 
+    def _final_statistics(self, weights: FlatBuffers) -> dict[Tensor, Tensor]:
+        """Estimate the batch statistics of the final weights, on the data of all replicas."""
+        if self.statistics is None:
+            return {}
+        own = clone_all(weights.tensors)
+        try:
+            weights.unpack()
+            fresh = self.statistics.estimate(self._weights_hash())
+        finally:
+            copy_all_(weights.tensors, own)
+        if self.buffer_policy == "local":
+            return fresh
+        values = list(fresh.values())
+        means = self._mean_of(self._differing(values, self.checksums(values)))
+        return {buffer: means.get(value, value) for buffer, value in fresh.items()}
+
     def checksums(self, tensors: Sequence[Tensor]) -> list[int]:
         """Return a checksum of each tensor; that of a shard covers the whole replica."""
         return checksums(tensors) if self.exchange is None else self.exchange.checksums(tensors)
 
     def _averaged_buffers(self) -> dict[str, Tensor]:
-        return {} if self.buffer_policy == "local" else dict(self.module.named_buffers())
+        return {} if self.buffer_policy == "local" else dict(self._named_buffers())
 
     def _checked_buffers(self) -> dict[str, Tensor]:
         # float8, as in a quantized base model, has no reductions, and sparse tensors no comparisons.
@@ -169,12 +185,14 @@ class CommittedModel(MeanModel):
         )
 
     def _mean_of(self, tensors: Sequence[Tensor]) -> dict[Tensor, Tensor]:
-        """Average tensors over all ranks; integers and masks are those of the first replica."""
+        """Average tensors over all ranks; integers, masks and copied buffers are those of the first replica."""
         is_contributor = self.link.rank in self.link.contributors
-        mine = [x and is_contributor for x in have_means(tensors, self._named_buffers())]
+        copied = set(self._named_buffers.copied().values())
+        pairs = zip(tensors, have_means(tensors, self._named_buffers()), strict=True)
+        mine = [has_mean and is_contributor and x not in copied for x, has_mean in pairs]
         flags = self.link.largest(mine) if tensors else []
         discrete = [x for x, has_mean in zip(tensors, flags, strict=True) if not has_mean]
-        means = {x: self.link.first_of(x, Purpose.ROUND, self._step) for x in discrete}
+        means = self._first_of(discrete)
         large = {x: elements(x).detach().clone() for x in self._large([*compress(tensors, flags)])}
         for flat, dtype in packed_buckets([], list(large.values())):
             average_narrow(flat, dtype, self.link.inside, self.link, Purpose.ROUND, self._step)
@@ -188,6 +206,12 @@ class CommittedModel(MeanModel):
             self.link.all_reduce_mean(flat, Purpose.ROUND, self._step)
             means.update(zip(flat.tensors, flat.views, strict=True))
         return means | large
+
+    def _first_of(self, tensors: Sequence[Tensor]) -> dict[Tensor, Tensor]:
+        if not tensors:
+            return {}
+        content = self.link.first_of(to_bytes(tensors), Purpose.ROUND, self._step)
+        return dict(zip(tensors, map(elements, from_bytes(content, tensors)), strict=True))
 
     # The common model.
 
@@ -210,6 +234,8 @@ class CommittedModel(MeanModel):
         others = [x for x in (*self._parameters, *self._buffers) if x not in replaced]
         varying = set(self.exchange.differing(others, self._step) if self.exchange else ())
         self.identical = [x for x in others if x not in varying]
+        if not self._final:  # which has them
+            self._load_statistics()
 
     def _compare_places(self) -> None:
         """Do nothing: the quorum has compared them."""

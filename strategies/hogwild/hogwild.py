@@ -84,7 +84,8 @@ class HogwildStrategy(EqualReplicasStrategy):
         start_method: How processes are started; ``popen`` for scripts, ``fork`` for notebooks.
         share_optimizer_state: Also share momentum buffers and the moment estimates of Adam, AdamW and Adagrad.
         share_buffers: Whether all processes update the same buffers, such as the statistics of batch normalisation.
-            Otherwise each has its own, and validation, checkpoints and the end take their mean.
+            Otherwise each has its own, and validation, checkpoints and the end take the mean of the statistics, and
+            the other persistent buffers of rank 0.
         update_filter: Apply one of this many random parts of each gradient [D], or this fraction of it [v],
             rescaled to stay unbiased. Null applies the full gradient.
         threads_per_process: Number of intra-op threads per process.
@@ -140,7 +141,7 @@ class HogwildStrategy(EqualReplicasStrategy):
             is_posix, "sys.platform", "Linux or macOS with HogwildStrategy", sys.platform, remedy
         )
         super().__init__(
-            buffers="local" if share_buffers else "mean",
+            buffers="local" if share_buffers else "auto",
             initial_weights="broadcast",
             sigterm_every_n_batches=sigterm_every_n_batches,
             process_group_backend="gloo",
@@ -204,7 +205,6 @@ class HogwildStrategy(EqualReplicasStrategy):
         super().begin()
         if self.common_model is not None:
             self.common_model.adopts_buffers = not self.share_buffers  # shared memory cannot grow
-            self.common_model.blends.remedy = "Pass `share_buffers=True` to keep a single copy."
 
     def take_over(self, replica: OptimizerParameters) -> None:
         """Watch the first steps of an optimizer for master weights, and for updates that it sends to other ranks."""

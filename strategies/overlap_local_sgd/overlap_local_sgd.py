@@ -106,8 +106,9 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         eval_model: The model for validation, for checkpoints and at the end: the ``mean`` of the models, or
             the ``anchor`` or shared weights, which lag one round behind. With ``local`` each rank validates its own
             model, and checkpoints and the end are as with ``mean``.
-        buffers: How to treat floating-point buffers, such as batch norm statistics, for validation, checkpoints and
-            the final model: ``average`` them, keep them ``local``, or copy from ``rank0``.
+        buffers: The buffers of validation, checkpoints and the final model. ``auto`` averages normalization statistics,
+            keeps non-persistent buffers local, and copies the others from rank 0. Or treat all alike: ``average`` them,
+            keep them ``local``, or copy from ``rank0``.
         initial_weights: ``broadcast`` the weights of rank 0, or only ``verify`` that they match on all ranks.
         sigterm_every_n_batches: Optimizer steps between reports that let all ranks stop within two intervals of a
             SIGTERM; by default 8 if rounds are over 16 steps apart, else none. With 0, each rank stops alone.
@@ -167,7 +168,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         warmup_steps: int = 0,
         overlap: bool = True,
         eval_model: EvaluatedModel = "mean",
-        buffers: BufferPolicy = "average",
+        buffers: BufferPolicy = "auto",
         initial_weights: InitialWeights = "broadcast",
         sigterm_every_n_batches: int | None = None,
         process_group_backend: str | None = None,

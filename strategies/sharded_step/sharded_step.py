@@ -67,7 +67,8 @@ class ShardedStepStrategy(EqualReplicasStrategy):
     =================================  ===============================================================
 
     Args:
-        buffers: How to combine floating-point buffers, such as batch norm statistics, for evaluation and
+        buffers: ``auto`` averages normalization statistics for evaluation and checkpoints, keeps non-persistent buffers
+            local, and copies the others from rank 0 after every step. Or treat all alike, only for evaluation and
             checkpoints: ``mean``, ``median``, copy from ``rank0``, or keep them ``local``.
         initial_weights: ``broadcast`` the weights of rank 0, or only ``verify`` that they match on all ranks.
         sigterm_every_n_batches: With 0, each rank stops alone on SIGTERM; otherwise all stop after the same step.
@@ -107,7 +108,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
 
     def __init__(
         self,
-        buffers: BufferRule = "mean",
+        buffers: BufferRule = "auto",
         initial_weights: InitialWeights = "broadcast",
         sigterm_every_n_batches: int = 1,
         process_group_backend: str | None = None,
@@ -276,9 +277,11 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         replica.cut_gradients(has_scaler=self.has_scaler)
 
     def after_step(self, replica: OptimizerParameters) -> None:
-        """Gather the slices of all ranks."""
+        """Gather the slices of all ranks, and continue with the buffers of rank 0 as DDP does."""
         if isinstance(replica, SlicedReplica):
             replica.finish_step()
+        assert self.common_model is not None
+        self.common_model.copy_buffers()
         super().after_step(replica)
 
     def _clip_by_norm(self, optimizer: Optimizer, clip_val: float) -> None:

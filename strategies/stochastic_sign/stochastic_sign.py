@@ -119,8 +119,9 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         ties: How to break ties with an even number of workers: at ``random``, or with the ``previous`` outcome.
         workers: What counts as a worker: each ``rank``, each ``micro_batch`` of ``accumulate_grad_batches`` (single
             device only), or ``both``, each micro-batch of each rank.
-        buffers: How to combine floating-point buffers, such as batch norm statistics, for evaluation and
-            checkpoints: ``median``, ``mean``, copy from ``rank0``, or keep them ``local``.
+        buffers: The buffers of evaluation and checkpoints. ``auto`` takes the median of normalization statistics, keeps
+            non-persistent buffers local, and copies the others from the first rank that does not look faulty. Or treat
+            all alike: ``median``, ``mean``, copy from ``rank0``, or keep them ``local``.
         initial_weights: ``broadcast`` the weights of rank 0, or only ``verify`` that they match on all ranks.
         sigterm_every_n_batches: With 0, each rank stops alone on SIGTERM; otherwise all stop after the same step.
         process_group_backend: As in ``DDPStrategy``; defaults to NCCL on GPUs and gloo elsewhere.
@@ -167,7 +168,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         error_feedback: bool = False,
         ties: Ties = "random",
         workers: Workers = "rank",
-        buffers: BufferRule = "median",
+        buffers: BufferRule = "auto",
         initial_weights: InitialWeights = "broadcast",
         sigterm_every_n_batches: int = 1,
         process_group_backend: str | None = None,

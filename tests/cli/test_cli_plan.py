@@ -465,7 +465,6 @@ def test_buffers_and_sparse_gradients_by_hand():
 @pytest.mark.parametrize(
     ("measured", "said"),
     [
-        ({"buffer_bytes": 9, "changing_bytes": 9}, "buffers: rank0"),
         ({"changing_bytes": 9}, "buffers: local"),
         ({"buffer_bytes": 9, "statistics_bytes": 9}, "^(?!.*buffers).*strategy:"),
         ({"buffer_bytes": 2e6}, "broadcast_buffers=False"),

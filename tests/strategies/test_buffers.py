@@ -1,6 +1,8 @@
 """Large buffers, codebooks, sparse gradients and settings written for DDP. All runs on four ranks share one launch."""
 
+import copy
 import inspect
+import os
 import random
 import re
 import warnings
@@ -12,7 +14,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from lightning.pytorch import LightningModule
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import ModelCheckpoint, WeightAveraging
 from lightning.pytorch.strategies import DDPStrategy
 from omegaconf import OmegaConf
 from support.once import once
@@ -20,6 +22,8 @@ from support.processes import run_ranks
 from support.sharding import torchrun
 from support.training import trainer
 from torch import nn
+from torch.optim.swa_utils import update_bn
+from torch.utils.data import DataLoader
 
 import lightning_sgd
 from lightning_sgd import ByzantineStrategy, HogwildStrategy, LocalSGDStrategy, ShardedStepStrategy
@@ -36,15 +40,30 @@ DTYPES = torch.float32, torch.bfloat16, torch.float8_e4m3fn, torch.complex64
 local = partial(LocalSGDStrategy, period=2)
 int2 = partial(local, compression="int2")
 RARE = {
-    "average": int2,
+    "auto": int2,
+    "average": partial(int2, buffers="average"),
     "rank0": partial(int2, buffers="rank0"),
-    "nodes": partial(int2, ranks_per_replica=2, fragments=2),
+    "nodes": partial(int2, buffers="average", ranks_per_replica=2, fragments=2),
 }
-BLENDING = {
-    "local": (local, 'buffers="rank0"'),
-    "overlap": (lightning_sgd.OverlapLocalSGDStrategy, 'buffers="rank0"'),
-    "sharded": (ShardedStepStrategy, 'buffers="rank0"'),
-    "hogwild": (HogwildStrategy, "share_buffers"),
+DEFAULTS = {
+    "local": local,
+    "nodes": partial(local, ranks_per_replica=2),
+    "gossip": partial(lightning_sgd.GossipPGAStrategy, period=2),
+    "overlap": lightning_sgd.OverlapLocalSGDStrategy,
+    "sharded": ShardedStepStrategy,
+    "hogwild": HogwildStrategy,
+    "byzantine": ByzantineStrategy,
+    "sign": lightning_sgd.StochasticSignStrategy,
+}
+TOLERANT = {
+    "byzantine": ByzantineStrategy,
+    "gathered": partial(ByzantineStrategy, exchange="gathered"),
+}
+diloco = partial(local, outer_optimizer="nesterov", outer_lr=2.0)
+OUTER = {
+    "local": diloco,
+    "nodes": partial(diloco, ranks_per_replica=2, fragments=2),
+    "overlap": partial(lightning_sgd.OverlapLocalSGDStrategy, outer_optimizer="nesterov"),
 }
 
 
@@ -94,12 +113,12 @@ class Large(Plain):
             buffer += draw(len(buffer))
 
 
-def by_hand(size, steps, last, combine):
+def by_hand(size, steps, combine, also_first, last):
     """The buffer of each rank after a step, if it is combined every so many steps."""
     values = torch.zeros(4, size)
     for step in range(last):
         values += torch.stack([noise(rank, step, size) for rank in range(4)])
-        if (step + 1) % steps == 0:
+        if (step + 1) % steps == 0 or (also_first and step == 0):
             values[:] = combine(values).clone()
     return values
 
@@ -122,41 +141,103 @@ class Poisoned(Typed):
         self.x1[-1] = torch.nan if self.global_rank == 2 else 2
 
 
-class Queue(Plain):
-    """A round overwrites only 2% of its rows."""
+class Kinds(Plain):
+    """Statistics, a queue with its pointer, and a cache that each rank fills at another step."""
 
     def __init__(self):
-        super().__init__(keys=noise(9, 0, 800, 16))
+        super().__init__(keys=torch.zeros(12, 3), pointer=torch.tensor(0))
+        self.register_buffer("cache", torch.full((3,), 0.5), persistent=False)
+        self.norm = nn.BatchNorm1d(3, affine=False)
 
     def more(self, draw):
-        self.keys[8 * self.global_step :][:8] = draw(8, 16)
+        self.keys[self.global_step] = draw(3)
+        self.pointer += 1 + self.global_rank
+        self.norm.running_mean += draw(3)
+        if self.global_step == 2 * self.global_rank:
+            self.cache.copy_(torch.arange(3.0) + self.global_rank)
 
 
-class Ordinary(Plain):
-    """Running statistics and moving averages, even of pure noise."""
+def keys_of(rank, num_steps):
+    rows = [noise(rank, step, 3) for step in range(num_steps)]
+    return torch.cat([torch.stack(rows), torch.zeros(12 - num_steps, 3)])
+
+
+class NotFinite(Kinds):
+    """Every rank has an infinity, and rank 0 also a NaN."""
+
+    def more(self, draw):
+        super().more(draw)
+        self.keys[-1] = -torch.inf
+        self.keys[-2] = torch.nan if self.global_rank == 0 else 0
+
+
+class Named(Kinds):
+    def training_step(self, batch):
+        return super().training_step(batch) * (torch.nan if self.global_rank == 0 else 1)
+
+
+class Paired(Plain):
+    """A table that skips compressed rounds, and the count of its rows."""
 
     def __init__(self):
-        shapes = {"of_zeros": (16, 16), "center": (1, 256), "running_image": (3, 8, 8)}
-        shapes |= dict.fromkeys(["prototypes", "usage", "peak", "squares"], (10, 32))
-        zeros = {name: torch.zeros(shape) for name, shape in shapes.items()}
-        super().__init__(shadow=torch.zeros(256, 256), covariance=torch.eye(32), **zeros)
-        self.zeros = nn.Parameter(torch.zeros(16, 16))
-        self.layers = nn.Sequential(
-            nn.utils.parametrizations.spectral_norm(nn.Conv1d(8, 128, 1, bias=False)),
-            nn.BatchNorm1d(128),
-            nn.InstanceNorm1d(128, track_running_stats=True),
-        )
+        super().__init__(table=torch.zeros(12_000), count=torch.tensor(0))
 
     def more(self, draw):
-        x = draw(10, 32)
-        values = {"shadow": self.net.weight, "of_zeros": self.zeros, "center": draw(1, 256)}
-        values |= {"running_image": draw(3, 8, 8), "prototypes": x + 2 * noise(9, 0, 10, 32)}
-        values |= {"covariance": x.T @ x / 10, "squares": x**2}
-        for name, value in values.items():
-            self.get_buffer(name).lerp_(value.detach(), 0.1)
-        self.usage += x > 1
-        self.peak = self.peak.maximum(x.abs())
-        return self.layers(draw(4, 8, 4)).abs().mean() + (self.zeros * draw(16, 16)).sum()
+        self.table += draw(12_000)
+        self.count += 1 + self.global_rank
+
+
+class Normalized(Plain):
+    """A step has dropout and a counter, on which the weights depend. The second norm is frozen."""
+
+    def __init__(self, fails=False):
+        super().__init__(count=torch.tensor(0))
+        norms = nn.BatchNorm1d(4), nn.BatchNorm1d(4).eval()
+        self.net = nn.Sequential(nn.Linear(4, 4), *norms)
+        self.fails = fails
+        self.weights = []
+
+    def training_step(self, batch):
+        assert torch.is_grad_enabled() or not self.fails
+        self.count += 1
+        return 50 * (nn.functional.dropout(self.net(batch)) - batch).square().mean() / self.count
+
+    def on_train_batch_end(self, *_):
+        self.weights.append(torch.cat([x.flatten() for x in self.net.state_dict().values()]))
+
+    def validation_step(self, _):
+        self.seen[-self.global_step] = copy.deepcopy(self.net.state_dict())
+
+
+ROWS = noise(9, 0, 128, 4) + 3
+
+
+def expected_statistics(state, batches):
+    """What torch estimates for the weights of a ``Normalized``."""
+    net = Normalized().net
+    net.load_state_dict(state)
+    update_bn(batches, net[:2])
+    net[1].num_batches_tracked.copy_(state["1.num_batches_tracked"])
+    return net.state_dict()
+
+
+def fit_outer(folder, strategy, *, is_stream=False, fails=False, ckpt_path=None):
+    saver = ModelCheckpoint(folder, "{step}", save_top_k=-1)
+    settings = {"devices": 4, "callbacks": [saver], "enable_checkpointing": True}
+    run, module = trainer(folder, strategy=strategy(), **settings), Normalized(fails)
+    rank = int(os.environ["RANK"])
+    data = ROWS[rank::4].reshape(4, 8, 4) if is_stream else DataLoader(ROWS, 8)
+    with warnings.catch_warnings(record=True) as said:
+        warnings.simplefilter("always")
+        run.fit(module, data, range(1), ckpt_path=ckpt_path)
+    saved = torch.load(folder / "step=4.ckpt")["state_dict"]
+    return {
+        "final": dict(module.net.state_dict()),
+        "validated": module.seen.get(-4),
+        "saved": {name.removeprefix("net."): x for name, x in saved.items() if name != "count"},
+        "weights": module.weights,
+        "said": [str(x.message) for x in said if "batch statistics" in str(x.message)],
+    }
 
 
 class Sparse(Plain):
@@ -207,14 +288,27 @@ def work(folder, rank):
             mock.patch.object(replica_groups, "BUCKET", 4096),
             mock.patch.object(dist, "all_to_all_single", wraps=dist.all_to_all_single) as spy,
         ):
-            found["typed"] = run(local, Typed, 2)
+            found["typed"] = run(partial(local, buffers="average"), Typed, 2)
             found["typed"]["wire"] = sum(call.args[1].nbytes for call in spy.call_args_list)
         found["typed, rank0"] = run(partial(local, buffers="rank0"), Typed, 2)
-        found |= {
-            (k, "queue"): run(x, Queue, limit_val_batches=1) for k, (x, _) in BLENDING.items()
-        }
-        found["queue, rank0"] = run(partial(local, buffers="rank0"), Queue)
-        found["ordinary"] = run(local, Ordinary, 32)
+        for name, strategy in DEFAULTS.items():
+            found[name, "kinds"] = run(strategy, Kinds, 9, limit_val_batches=1)
+        for name, strategy in TOLERANT.items():
+            found[name, "not finite"] = run(strategy, NotFinite, 9)
+            found[name, "named"] = run(strategy, Named, 9)
+        found["warm-up"] = run(partial(local, warmup_steps=5), Kinds, 9)
+        found["paired"] = run(int2, Paired)
+        saver = ModelCheckpoint(folder / "swapped", "last")
+        hooks = {"callbacks": [WeightAveraging(), saver], "enable_checkpointing": True}
+        found["swapped"] = run(partial(local, period=None), Kinds, 8, limit_val_batches=1, **hooks)
+        found["swapped"]["saved"] = dict(torch.load(saver.best_model_path)["state_dict"])
+        for name, strategy in OUTER.items():
+            outer = partial(fit_outer, folder / f"outer {name}", strategy)
+            found[name, "outer"] = outer()
+            for step in 4, 8:
+                found[name, step] = outer(ckpt_path=folder / f"outer {name}/step={step}.ckpt")
+            found[name, "stale"] = fit_outer(folder / f"stale {name}", strategy, fails=True)
+        found["stream"] = fit_outer(folder / "stream", diloco, is_stream=True)
         found["sparse"] = run(local, Sparse)
         monitor = lightning_sgd.CommunicationMonitor(save_table=False, hang_seconds=None)
         run(DDPStrategy, Sparse, callbacks=[monitor])
@@ -225,7 +319,7 @@ def work(folder, rank):
         for strategy in LocalSGDStrategy, ByzantineStrategy:
             found[strategy.__name__] = run(strategy, Large, sync_batchnorm=True)
         found["converted"] = run(local, lambda: nn.SyncBatchNorm.convert_sync_batchnorm(Large()))
-        found["nan"] = run(local, Poisoned)
+        found["nan"] = run(partial(local, buffers="average"), Poisoned)
     return found
 
 
@@ -235,19 +329,17 @@ def ranks(tmp_path_factory):
     return once(tmp_path_factory, "buffers", lambda: run_ranks(partial(work, folder), 4, folder))
 
 
-def blends(found):
-    return [text for text in found["said"] if "blends" in text]
-
-
 @pytest.mark.ranks
 class TestOnFourRanks:
     @pytest.mark.parametrize("name", RARE)
     def test_large_buffers_skip_rounds_but_no_evaluation(self, ranks, name):
-        combine = (lambda x: x[0]) if name == "rank0" else (lambda x: x.mean(0))
         steps = {"sums": 6, "counts": 6, "head.center": 2, "norm.running_mean": 2}
         for rank, found in enumerate(each[name] for each in ranks):
             for key, every in steps.items():
-                expected = partial(by_hand, len(found["final"][key]), every, combine=combine)
+                is_copied = name == "rank0" or (name == "auto" and key != "norm.running_mean")
+                combine = (lambda x: x[0]) if is_copied else (lambda x: x.mean(0))
+                first = name == "auto" and is_copied
+                expected = partial(by_hand, len(found["final"][key]), every, combine, first)
                 for step in range(1, 11):
                     torch.testing.assert_close(found["seen"][step][key], expected(step)[rank])
                 for step, state in (
@@ -282,14 +374,80 @@ class TestOnFourRanks:
     def test_a_nan_in_a_large_buffer_names_its_rank(self, ranks):
         assert all("from rank 2." in found["nan"]["error"] for found in ranks)
 
-    @pytest.mark.parametrize("name", BLENDING)
-    def test_a_blended_queue_warns_once(self, ranks, name):
-        (said,) = [text for found in ranks for text in blends(found[name, "queue"])]
-        assert re.search(f"`keys`.*{BLENDING[name][1]}", said)
+    @pytest.mark.parametrize("name", DEFAULTS)
+    def test_by_default_each_kind_of_buffer_has_its_rule(self, ranks, name):
+        sums = torch.stack([keys_of(rank, 9).sum(0) for rank in range(4)])
+        is_robust = name in ("byzantine", "sign")
+        statistics = sums.quantile(0.5, 0) if is_robust else sums.mean(0)
+        for rank, found in enumerate(each[name, "kinds"] for each in ranks):
+            for step, state in (8, found["seen"][-8]), (9, found["final"]):
+                assert state["keys"].equal(keys_of(0, step))
+                assert state["pointer"] == step
+                assert state["cache"].tolist() == [rank, rank + 1, rank + 2]
+            torch.testing.assert_close(found["final"]["norm.running_mean"], statistics)
 
-    @pytest.mark.parametrize("name", ["ordinary", "queue, rank0"])
-    def test_other_buffers_do_not(self, ranks, name):
-        assert (blends(ranks[0][name]), ranks[0][name]["error"]) == ([], "")
+    @pytest.mark.parametrize(
+        ("key", "steps"),
+        [
+            (("local", "kinds"), [1, 2, 4, 6, 8]),
+            (("gossip", "kinds"), [1, 2, 4, 6, 8]),
+            (("sharded", "kinds"), [1, 2, 3, 4, 5, 6, 7, 8, 9]),
+            (("overlap", "kinds"), [1]),
+            (("hogwild", "kinds"), [1]),
+            (("byzantine", "kinds"), []),
+            (("sign", "kinds"), []),
+            ("warm-up", [1, 2, 3, 4, 5, 7, 9]),
+        ],
+    )
+    def test_the_steps_after_which_ranks_train_with_the_buffers_of_rank_0(self, ranks, key, steps):
+        seen = ranks[3][key]["seen"]
+        assert [t for t in range(1, 10) if seen[t]["keys"].equal(keys_of(0, t))] == steps
+        assert [t for t in range(1, 10) if seen[t]["pointer"] == t] == steps
+
+    def test_a_count_skips_the_rounds_that_its_table_skips(self, ranks):
+        first, last = (ranks[rank]["paired"]["seen"] for rank in (0, 3))
+        for name in "table", "count":
+            assert [t for t in range(1, 11) if first[t][name].equal(last[t][name])] == [1, 6]
+
+    def test_buffers_that_a_callback_has_averaged_over_time_are_not_blended(self, ranks):
+        expected = torch.stack([keys_of(0, step) for step in range(1, 9)]).mean(0)
+        for found in (each["swapped"] for each in ranks):
+            for state in found["seen"][-8], found["saved"], found["final"]:
+                torch.testing.assert_close(state["keys"], expected)
+
+    @pytest.mark.parametrize("name", TOLERANT)
+    @pytest.mark.parametrize("fault", ["not finite", "named"])
+    def test_no_buffer_comes_from_a_faulty_rank(self, ranks, name, fault):
+        for found in (each[name, fault]["final"] for each in ranks):
+            assert found["keys"][:-1].equal(keys_of(1, 9)[:-1])
+            assert found["pointer"] == 2 * 9
+
+    @pytest.mark.parametrize("name", OUTER)
+    def test_batch_statistics_fit_the_weights_after_an_outer_step(self, ranks, name):
+        batches = [ROWS[start::16] for start in range(16)]
+        for found in (each[name, "outer"] for each in ranks):
+            for state in found["validated"], found["saved"], found["final"]:
+                expected = expected_statistics(state, batches)
+                torch.testing.assert_close(list(state.values()), list(expected.values()))
+                assert expected["2.running_var"].tolist() == [1] * 4
+        stale = ranks[0][name, "stale"]["final"]
+        assert not stale["1.running_mean"].allclose(expected["1.running_mean"], atol=0.1)
+
+    @pytest.mark.parametrize("name", OUTER)
+    def test_their_estimate_changes_no_step_and_resumes_exactly(self, ranks, name):
+        same = partial(torch.testing.assert_close, rtol=0, atol=0)
+        for found in ranks:
+            whole = found[name, "outer"]
+            same(whole["weights"], found[name, "stale"]["weights"])
+            same(whole["weights"][4:], found[name, 4]["weights"])
+            same([found[name, 4]["final"], found[name, 8]["final"]], 2 * [whole["final"]])
+        assert ranks[0][name, "outer"]["said"] == []
+        assert "update_bn" in ranks[0][name, "stale"]["said"][0]
+
+    def test_a_stream_has_its_latest_batches_repeated(self, ranks):
+        state = ranks[0]["stream"]["final"]
+        batches = [batch for rank in range(4) for batch in ROWS[rank::4].split(8)]
+        torch.testing.assert_close(state, dict(expected_statistics(state, batches)))
 
     def test_sparse_gradients_count_as_their_distinct_rows(self, ranks):
         # A ring of the dense layer, 100 rows with an index to each peer, and a broadcast.
@@ -310,11 +468,20 @@ class TestOnFourRanks:
         assert "Remove `convert_sync_batchnorm`" in ranks[0]["converted"]["error"]
 
 
+@pytest.mark.filterwarnings("ignore:You defined a `validation_step`", "ignore:Found 1 module")
+def test_a_single_device_has_fresh_statistics_after_an_outer_step_too(tmp_path):
+    run = trainer(tmp_path, strategy=diloco(), max_steps=4)
+    run.fit(module := Normalized(), DataLoader(ROWS, 8))
+    state = module.net.state_dict()
+    expected = expected_statistics(state, [ROWS[start::16] for start in range(16)])
+    torch.testing.assert_close(state, expected)
+
+
 @pytest.mark.filterwarnings("ignore::UserWarning")
 def test_sync_batchnorm_does_nothing_on_one_device(tmp_path):
     run = trainer(tmp_path, strategy="sharded_step", sync_batchnorm=True)
-    run.fit(module := Ordinary(), range(2))
-    assert (type(module.layers[1]), run.global_step) == (nn.BatchNorm1d, 4)
+    run.fit(module := Kinds(), range(2))
+    assert (type(module.norm), run.global_step) == (nn.BatchNorm1d, 4)
 
 
 def test_buffers_take_no_more_bytes_than_the_limit():

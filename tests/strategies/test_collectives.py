@@ -27,6 +27,7 @@ from lightning_sgd.strategies._comm.failures import (
     diagnose,
     is_failed_exchange,
 )
+from lightning_sgd.strategies._weights.buffers import ModuleBuffers
 
 
 def exchange():
@@ -230,7 +231,7 @@ def test_own_weights_come_back_bit_by_bit_also_after_a_failure(tmp_path, fails):
             exchange(),
             [optimizer],
             [],
-            lambda: {"b": statistics},
+            buffers_of(statistics),
             lambda _: None,
             "average",
             "keep",
@@ -257,6 +258,12 @@ def test_own_weights_come_back_bit_by_bit_also_after_a_failure(tmp_path, fails):
         torch.testing.assert_close(mean, (both[0] + both[1]) / 2)
 
 
+def buffers_of(tensor):
+    module = torch.nn.Module()
+    module.register_buffer("b", tensor)
+    return ModuleBuffers(module)
+
+
 @pytest.mark.ranks
 def test_buffers_that_never_change_keep_every_bit(tmp_path):
     # Seven is the smallest number of ranks for which the mean of equal float32 numbers is not always that number.
@@ -267,7 +274,7 @@ def test_buffers_that_never_change_keep_every_bit(tmp_path):
         constants[0] = rank  # or the buffer is not sent at all
         optimizer = torch.optim.SGD([weights.requires_grad_()], lr=0.1)
         ours = MeanModel(
-            exchange(), [optimizer], [], lambda: {"b": constants}, lambda _: None, "average", "keep"
+            exchange(), [optimizer], [], buffers_of(constants), lambda _: None, "average", "keep"
         )
         ours.average(ours.replicas[0])
         return bool(torch.equal(constants[1:], before[1:]))

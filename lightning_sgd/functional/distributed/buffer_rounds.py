@@ -1,10 +1,8 @@
-"""How often rounds combine a module's buffers, and when their mean is of no use."""
+"""How often rounds combine a module's buffers."""
 
 import math
 from collections.abc import Mapping
 from itertools import accumulate
-
-from torch import Tensor
 
 STATISTICS = "running_mean", "running_var"
 """How the names of normalization statistics end. They are in every round, in float64."""
@@ -24,9 +22,3 @@ def buffer_periods(sizes: Mapping[str, float], limit: float) -> dict[str, int]:
     small = max(total for total in totals if total <= limit / 2)
     period = math.ceil((totals[-1] - small) / (limit - small))
     return {name: 1 if x <= small else period for name, x in zip(names, totals[1:], strict=True)}
-
-
-def is_blend(own: Tensor, mean: Tensor) -> bool:
-    """Tell whether the mean is much shorter where it differs; n unrelated vectors keep 1/n of their squared norm."""
-    differs = (own != mean) & (mean < 0).any()  # counts and variances do not cancel
-    return bool(differs.sum() >= 64 and mean[differs].norm() ** 2 < 0.7 * own[differs].norm() ** 2)

@@ -168,7 +168,7 @@ def test_a_replica_with_nan_is_left_out_and_recovers(job, step):
     assert "its weights are not finite" in results[1]["events"][3]["text"]
 
 
-@pytest.mark.filterwarnings("always:Averaging blends", "always:Buffers such as")
+@pytest.mark.filterwarnings("always:Buffers such as")
 def test_nan_in_one_ranks_buffer_is_found_and_an_infinite_mask_is_not(job):
     class Masked(Net):
         def __init__(self):
@@ -196,9 +196,8 @@ def test_nan_in_one_ranks_buffer_is_found_and_an_infinite_mask_is_not(job):
     assert_identical(*results)
     assert replicas[0].output.count("was lost") == 1
     assert "step 4: Replica 1 was lost: its weights are not finite" in replicas[0].output
-    assert torch.equal(results[0]["weights"]["codes"], codes.mean((0, 1)))
-    for said in "such as `codes` take more bytes", "in the buffers `codes`":
-        assert replicas[0].output.count(said) == 1
+    assert torch.equal(results[0]["weights"]["codes"], codes[0, 0])
+    assert replicas[0].output.count("such as `codes` take more bytes") == 1
 
 
 @pytest.mark.filterwarnings("default:The weights of replica . are not finite")
