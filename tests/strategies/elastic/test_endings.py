@@ -26,7 +26,7 @@ class Counting(Net):
     def on_train_batch_start(self, *_):
         torch.manual_seed(self.trainer.strategy.replica_id)  # for other masks
         self.count.fill_(2**62 + 1 + self.trainer.strategy.replica_id)
-        self.phase.fill_(1j * self.trainer.strategy.replica_id)
+        self.phase.fill_(1j + self.trainer.strategy.replica_id)
 
 
 def test_replicas_end_with_one_pruned_average(job):

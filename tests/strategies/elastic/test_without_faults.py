@@ -11,6 +11,7 @@ from lightning.pytorch import Callback
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint, WeightAveraging
 from lightning.pytorch.loggers import CSVLogger
 from support.elastic import (
+    BATCH_SIZE,
     MARKS,
     AdamNet,
     At,
@@ -22,6 +23,7 @@ from support.elastic import (
     summary,
     train,
 )
+from torch.optim.swa_utils import update_bn
 
 from lightning_sgd import LocalSGDStrategy, ResumableDataLoader
 from lightning_sgd.cli import main
@@ -85,7 +87,17 @@ def test_weights_are_bitwise_those_of_local_sgd(job, num_replicas, size, setting
         **settings, optimizer_state="keep", ranks_per_replica=size, start_method="fork"
     )
     fixed = job.start(lambda: train(strategy, job.folder, model=model, devices=num_replicas * size))
-    assert_identical(fixed.result(), *results)
+    expected = fixed.result()
+    if "outer_optimizer" in settings:
+        # Both estimate the statistics anew, but only the ranks of one job divide the batches among them.
+        module, inputs = model(), dataset().tensors[0]
+        module.load_state_dict(expected["weights"])
+        count = len(inputs) // BATCH_SIZE
+        update_bn([inputs[start::count] for start in range(count)], module)
+        for name in "layers.1.running_mean", "layers.1.running_var":
+            torch.testing.assert_close(results[0]["weights"][name], module.get_buffer(name))
+            expected["weights"][name] = results[0]["weights"][name]
+    assert_identical(expected, *results)
 
 
 def test_unseeded_replicas_take_the_weights_of_the_first(job):
