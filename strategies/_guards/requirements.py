@@ -49,7 +49,7 @@ RUN_ONE_BATCH = "Run one batch through the module in its constructor, under `tor
 _REMEDIES = {
     "find_unused_parameters skip_all_reduce_unused_params": "Remove it: unused parameters need no flag.",
     "broadcast_buffers forward_sync_buffers": (
-        "Remove it. Where the strategy offers them, `buffers='local'` replaces False and `buffers='rank0'` True."
+        "Remove it. Where the strategy offers it, `buffers='local'` replaces False."
     ),
     "init_sync": "Remove it: only initial weights that differ between ranks are sent.",
     "accelerator parallel_devices device_ids output_device": "Set the Trainer's `accelerator` and `devices` instead.",
