@@ -424,6 +424,8 @@ class TailAveraging(Reporter, TrainerCallback):
             weights = checkpoint["state_dict"]
             own = as_saved(held.swapped.own, weights, trainer)
             weights.update({name: tensor for name, tensor in own.items() if name in weights})
+            if isinstance(trainer.strategy, SavesRanks):
+                trainer.strategy.note_swapped_out(own)
         held.recalibrate(trainer, pl_module)
         state, has_shards = self.state_dict(), self._weights.is_sharded
         is_training = trainer.state.fn == TrainerFn.FITTING and not held.is_kept

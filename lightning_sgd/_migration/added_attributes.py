@@ -274,7 +274,7 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "matchings": lambda _: [],
         "_bare_meters": lambda _: [],
     },
-    SavedWeights: {"replacements": lambda _: {}},
+    SavedWeights: {"replacements": lambda _: {}, "swapped_out": lambda _: {}},
     Sampler: {"addresses": None},
     ScaledStep: {"failure": "", "_lrs": lambda _: {}, "_warns": True},
     ShorteningMeter: {

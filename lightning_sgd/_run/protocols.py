@@ -65,6 +65,9 @@ class SavesRanks(Protocol):
     def save_instead(self, values: Mapping[str, Tensor]) -> None:
         """Write these entries into the ``state_dict`` of that checkpoint, but resume from those that they replace."""
 
+    def note_swapped_out(self, trained: Mapping[str, Tensor]) -> None:
+        """Resume from these weights, in whose place the module holds others while that checkpoint is saved."""
+
 
 class StepReport(Protocol):
     """The outcome of combining the gradients of all workers in one step."""

@@ -22,12 +22,14 @@ class SavedWeights:
 
     Attributes:
         replacements: What the file's ``state_dict`` holds in place of some entries, by the module's names.
+        swapped_out: The trained weights, if a callback has put others into the module.
     """
 
     def __init__(self, state: Mapping[str, Any]) -> None:
         self.state, self._entries = state, dict(state)
         self._names = {id(x): name for name, x in state.items() if isinstance(x, Tensor)}
         self.replacements: Mapping[str, Tensor] = {}
+        self.swapped_out: Mapping[str, Tensor] = {}
 
     @property
     def is_intact(self) -> bool:
@@ -68,6 +70,11 @@ class SavedWeights:
         """
         views = {view_of(tensor) for tensor in identical if is_plain(tensor)}
         omitted = {k for k, x in self._entries.items() if is_plain(x) and view_of(x) in views}
+        own = dict(own)
+        for name in self.swapped_out.keys() & own.keys() & self._entries.keys():
+            # Weights that are equal on all ranks were not copied, so the module has the only version.
+            if view_of(own[name]) == view_of(self._entries[name]):
+                own[name] = self.swapped_out[name]
         diverged = [name for name in own if name not in omitted]
 
         def replace(state: Any, omitted: Collection[str] = (), *, is_deep: bool = True) -> Any:

@@ -578,6 +578,10 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         """Write these entries into the checkpoint that is being assembled, but resume from those that they replace."""
         self._checkpoints.written.replacements = values
 
+    def note_swapped_out(self, trained: Mapping[str, Tensor]) -> None:
+        """Resume from these weights, in whose place the module holds others while a checkpoint is saved."""
+        self._checkpoints.written.swapped_out = trained
+
     def rank_state(self, checkpoint: dict[str, Any]) -> dict[str, Any]:
         """Return the checkpoint with this rank's own weights, and without the frozen ones that all ranks share."""
         return self._evaluation.own_state(self._module, checkpoint, self._checkpoints.written)

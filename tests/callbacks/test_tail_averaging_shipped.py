@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 from lightning.pytorch import Callback
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 from support.callback_training import gloo
 from support.strategy_training import FORK, flat, sgd
 from support.training import NormalizedRegression, Regression, batches, loss_of, trainer
@@ -211,6 +211,17 @@ class Writes(Callback):
 
     def on_fit_end(self, trainer, pl_module):
         trainer.save_checkpoint(f"{trainer.default_root_dir}/end.ckpt")
+
+
+@pytest.mark.parametrize("hook", ["on_validation_epoch_end", "on_validation_end", "on_train_end"])
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_under_a_strategy_each_hook_saves_the_average_and_the_last_iterate(tmp_path, hook):
+    file = tmp_path / "saved.ckpt"
+    saver = LambdaCallback(**{hook: lambda run, _: run.save_checkpoint(file)})
+    module, _ = fit(tmp_path, TailAveraging(2), saver, strategy=LocalSGDStrategy(period=7))
+    torch.testing.assert_close(saved_weights(file), mean(module.points[2:]))
+    fit(tmp_path, Writes(), resume=file, max_epochs=3, strategy=LocalSGDStrategy(period=7))
+    assert torch.load(tmp_path / "start0").equal(module.points[-1])
 
 
 @pytest.mark.ranks

@@ -121,7 +121,7 @@ def test_it_says_what_it_does():
         ({"worker_momentum": 1.0}, r"Expected `worker_momentum` to be in \[0, 1\), got 1.0"),
         ({"workers": "threads"}, "Expected `workers` to be one of rank, micro_batch, both"),
         ({"nonfinite": "keep"}, "Expected `nonfinite` to be one of drop, raise"),
-        ({"buffers": "mode"}, "Expected `buffers` to be one of median"),
+        ({"buffers": "mode"}, "Expected `buffers` to be one of auto, median"),
         ({"audit_every": -1}, "Expected `audit_every` to be at least 0"),
         ({"attack": SignFlip()}, "A simulated attack needs both `attack` and `byzantine_ranks`"),
         ({"byzantine_ranks": [1]}, "A simulated attack needs both `attack` and `byzantine_ranks`"),
