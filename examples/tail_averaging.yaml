@@ -1,5 +1,5 @@
 # lightning-sgd fit --config examples/tail_averaging.yaml --test_after_fit true
-# lightning-sgd test --config examples/tail_averaging.yaml --ckpt_path FILE --use average
+# lightning-sgd test --config examples/tail_averaging.yaml --ckpt_path FILE
 
 seed_everything: 0                  # seeds the weights; the data module has its own seed
 
