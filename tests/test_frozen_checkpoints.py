@@ -20,6 +20,7 @@ from support.frozen_checkpoints import (
     content,
     plain_sgd,
     train,
+    with_last_iterate,
 )
 from support.settings import SETTINGS
 from support.watching import assert_equal
@@ -66,7 +67,8 @@ def test_a_checkpoint_of_an_earlier_version_loads_exactly(plugin, folder, tmp_pa
     for part in (expected, *ranks):
         for state in part.get("callbacks", {}).values():
             state.pop("pending", None)  # CommunicationMonitor also counts the traffic of this save
-    assert_equal(as_earlier(content(tmp_path / "loaded.ckpt"), expected), expected, "the state")
+    ours = with_last_iterate(content(tmp_path / "loaded.ckpt"), expected)
+    assert_equal(as_earlier(ours, expected), expected, "the state")
 
 
 @pytest.mark.ranks

@@ -24,6 +24,7 @@ from support.frozen_checkpoints import (
     assert_nearly_equal,
     content,
     round_as_in_0_5_0,
+    with_last_iterate,
 )
 from support.strategy_training import FORK, sgd
 from support.training import NormalizedRegression, Regression, batches, trainer
@@ -340,7 +341,8 @@ def test_a_checkpoint_loads_whole(name, stored, tmp_path):
                 "previous": old["previous"],
                 "recent": recent,
             }
-    assert_equal(as_earlier(content(tmp_path / "loaded.ckpt"), expected), expected, "the state")
+    ours = with_last_iterate(content(tmp_path / "loaded.ckpt"), expected)
+    assert_equal(as_earlier(ours, expected), expected, "the state")
 
 
 def hypotheses_of(state):
@@ -380,6 +382,6 @@ def test_a_checkpoint_resumes_to_what_the_release_reached(name, stored, tmp_path
     expected.get(KEY, {}).pop("digests", None)  # hashes of weights depend on rounding
     for rank in expected.get(KEY, {}).get("ranks", []):
         rank[KEY].pop("reloads", None)
-    assert_nearly_equal(as_earlier(ours, expected), expected)
+    assert_nearly_equal(as_earlier(with_last_iterate(ours, expected), expected), expected)
     with pytest.raises(AssertionError):  # the comparison can fail
         assert_nearly_equal(middle["state_dict"], expected["state_dict"])

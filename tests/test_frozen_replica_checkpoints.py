@@ -14,7 +14,7 @@ import pytest
 import torch
 from lightning.pytorch import Callback
 from support import elastic
-from support.frozen_checkpoints import round_as_in_0_5_0
+from support.frozen_checkpoints import round_as_in_0_5_0, statistics_as_in_0_7_0
 from support.replica_checkpoints import SAVED_AT, ShardedTied, Tied, fit
 from support.replica_training import on_ranks
 
@@ -115,7 +115,11 @@ def test_replicas_resume(name, stored, tmp_path):
             round_as_in_0_5_0(patch)
             return run(tmp_path, rank, resume=checkpoint)
 
-    final, messages = on_ranks(tmp_path, num_ranks, resume)[0]
+    def work(rank):
+        with statistics_as_in_0_7_0():
+            return resume(rank)
+
+    final, messages = on_ranks(tmp_path, num_ranks, work)[0]
     assert not [each for each in messages if "starts from" in each]
     torch.testing.assert_close(final, torch.load(files / "final.pt"), rtol=0, atol=1e-10)
 

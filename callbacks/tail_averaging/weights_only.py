@@ -13,7 +13,7 @@ from lightning_utilities.core.apply_func import apply_to_collection
 from torch import Tensor, nn
 
 from lightning_sgd._inputs.validation import warn_at_user_line
-from lightning_sgd._lightning.checkpoints import wrap_dump_checkpoint
+from lightning_sgd._lightning.checkpoints import replace_entries_, wrap_dump_checkpoint
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._run.protocols import SavesRanks
@@ -49,9 +49,10 @@ class WeightsOnlyCheckpoints:
                 write_average(checkpoint, values, trainer)
             elif is_kept and not isinstance(trainer.strategy, SavesRanks):
                 state = checkpoint.get("state_dict", {})
-                if keys := _keys_by_memory(state, trainer.lightning_module):
-                    values = {name: x for name, x in get_values().items() if name in keys}
-                    write_average(checkpoint, values, trainer)
+                names = _names_by_memory(state, trainer.lightning_module)
+                values = get_values() if names else {}
+                by_key = {key: values[name] for key, name in names.items() if name in values}
+                replace_entries_(state, by_key)
             return checkpoint
 
         self.detach()
@@ -96,19 +97,15 @@ def as_saved(
     )
 
 
-def _keys_by_memory(state: Mapping[str, Any], module: nn.Module) -> dict[str, str]:
-    """Find the entries that share a tensor's memory, also under other keys, such as peft gives them."""
+def _names_by_memory(state: Mapping[str, Any], module: nn.Module) -> dict[str, str]:
+    """Name the entries that share memory with the module's tensors, whatever keys a hook or peft has given them."""
+    names = {memory: name for name, memory in _addresses(named_tensors(module)).items()}
+    return {key: names[memory] for key, memory in _addresses(state).items() if memory in names}
 
-    def memory(tensor: Tensor) -> tuple[int, torch.Size]:
-        return tensor.data_ptr(), tensor.shape
 
-    def is_dense(entry: Any) -> bool:
-        return type(entry) in (Tensor, nn.Parameter) and entry.layout == torch.strided
-
-    keys = {memory(x): key for key, x in state.items() if is_dense(x)}
-    named = {name: x for name, x in named_tensors(module).items() if is_dense(x)}
-    found = {name: keys[memory(x)] for name, x in named.items() if memory(x) in keys}
-    return {name: name if name in state else key for name, key in found.items()}
+def _addresses(entries: Mapping[str, Any]) -> dict[str, tuple[int, torch.Size]]:
+    plain = {key: x for key, x in entries.items() if type(x) in (Tensor, nn.Parameter)}
+    return {key: (x.data_ptr(), x.shape) for key, x in plain.items() if x.layout == torch.strided}
 
 
 def save_average(
@@ -127,18 +124,16 @@ def write_average(
     if isinstance(trainer.strategy, SavesRanks):  # which has yet to read this rank's weights there
         trainer.strategy.save_instead(as_saved(values, state, trainer))
         return {}
-    keys = _keys_by_memory(state, trainer.lightning_module)
-    values = {keys.get(name, name): x for name, x in as_saved(values, state, trainer).items()}
+    values = as_saved(values, state, trainer)
     if not (state or trainer.is_global_zero):
         return {}
-    replaced = {name: state[name] for name in values if name in state}
-    # Copies, because an asynchronous writer may outlast the next update. Tied weights are copied once.
-    likes = {value: state[name] for name, value in values.items() if name in state}
-    copies = {value: value.to(like, copy=True) for value, like in likes.items()}
-    state.update({name: copies[value] for name, value in values.items() if name in state})
-    if missing := [name for name, value in values.items() if value not in copies]:
+    names = _names_by_memory(state, trainer.lightning_module)
+    names |= {key: key for key in state if key in values}
+    by_key = {key: values[name] for key, name in names.items() if name in values}
+    saved = set(by_key.values())
+    if missing := [name for name, value in values.items() if value not in saved]:
         warn_at_user_line(
             f"The checkpoint's `state_dict` has no entry `{missing[0]}`, so its average is not saved. Keep the "
             "module's keys, or read the average from a full checkpoint with `average_of`."
         )
-    return replaced
+    return replace_entries_(state, by_key)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from inspect import getfullargspec, signature
 from typing import Any, TypeAlias
 
@@ -13,6 +13,7 @@ from lightning.pytorch import Callback, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.plugins import AsyncCheckpointIO
 from lightning.pytorch.trainer.states import TrainerFn
+from torch import Tensor
 
 from lightning_sgd._lightning.namespaces import is_instance, matching
 from lightning_sgd._lightning.patches import Patches, assign, require
@@ -25,6 +26,16 @@ Dump: TypeAlias = Callable[..., dict[str, Any]]
 def wrap_dump_checkpoint(patches: Patches, trainer: Trainer, wrapper: Dump) -> None:
     """Call ``wrapper(original, weights_only)`` to assemble each checkpoint of a trainer."""
     patches.wrap(require(trainer, "_checkpoint_connector"), "dump_checkpoint", wrapper)
+
+
+def replace_entries_(state: dict[str, Any], values: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Overwrite entries of a ``state_dict``, in their dtypes and on their devices, and return what they held."""
+    replaced = {key: state[key] for key in values}
+    # Copies, because an asynchronous writer may outlast the next step. Tied weights are copied once.
+    likes = {value: state[key] for key, value in values.items()}
+    copies = {value: value.to(like, copy=True) for value, like in likes.items()}
+    state.update({key: copies[value] for key, value in values.items()})
+    return replaced
 
 
 def dump_checkpoint(trainer: Trainer) -> dict[str, Any]:

@@ -83,17 +83,18 @@ class FreshStatistics:
         Args:
             weights_hash: Identifies these weights, so that a validation and its checkpoint share one estimate.
         """
-        if weights_hash != self._weights_hash:
-            self._values = self._measure()
+        # Until its first batch, a resumed run has the estimate of its checkpoint.
+        if self._frozen is not None and weights_hash != self._weights_hash:
+            self._values = self._measure(self._frozen)
             self._weights_hash = weights_hash if self._values else None
         buffers = statistics_of(self._trainer.lightning_module)
         return {x: self._values.get(name, x).to(x, copy=True) for name, x in buffers.items()}
 
-    def _measure(self) -> dict[str, Tensor]:
-        if self._frozen is None or self._frozen == self._norms:
+    def _measure(self, frozen: list[str]) -> dict[str, Tensor]:
+        if frozen == self._norms:
             return {}
         try:
-            return estimate_statistics(self._trainer, self._batches(), self._frozen)
+            return estimate_statistics(self._trainer, self._batches(), frozen)
         except Exception as error:  # of user code, which must not cost the checkpoint
             _warn(f"`training_step` failed in an extra pass without gradients ({error!r})")
             return {}
@@ -112,17 +113,12 @@ class FreshStatistics:
         self._kept.clear()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the latest estimate, which a resumed run needs until it has had a batch."""
-        return {
-            "values": self._values,
-            "weights_hash": self._weights_hash,
-            "preprocessing": sorted(self._preprocessing),
-        }
+        """Return the latest estimate, and the hooks that extra batches must pass."""
+        return {"values": self._values, "preprocessing": sorted(self._preprocessing)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore :meth:`state_dict`."""
         self._values = dict(state["values"])
-        self._weights_hash = state["weights_hash"]
         self._preprocessing.update(state["preprocessing"])
 
 

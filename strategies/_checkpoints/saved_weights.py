@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from lightning_sgd._lightning.checkpoints import replace_entries_
 from lightning_sgd._run.protocols import LAST_ITERATE
 from lightning_sgd._tensors.batches import tensors_in
 from lightning_sgd._tensors.shards import full_tensor, is_sharded, local_part, own_rows
@@ -101,12 +102,9 @@ class SavedWeights:
             return checkpoint
         # The module's hook may have renamed or cast the entries since.
         names = {key: key if key in values else self._name_of(key, state, values) for key in state}
-        replaced = {key: state[key] for key, name in names.items() if name in values}
-        # Copies, because an asynchronous writer may outlast the next step. Tied weights are copied once.
-        likes = {values[names[key]]: entry for key, entry in replaced.items()}
-        copies = {value: value.to(like, copy=True) for value, like in likes.items()}
-        new = {key: copies[values[names[key]]] for key in replaced}
-        checkpoint = {**checkpoint, "state_dict": {**state, **new}}
+        by_key = {key: values[name] for key, name in names.items() if name in values}
+        checkpoint = {**checkpoint, "state_dict": dict(state)}
+        replaced = replace_entries_(checkpoint["state_dict"], by_key)
         if "optimizer_states" in checkpoint:
             checkpoint[LAST_ITERATE] = replaced
         return checkpoint

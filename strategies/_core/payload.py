@@ -49,10 +49,8 @@ class Payload:
         return found
 
     def _checksums(self) -> dict[str, tuple[int, int]]:
-        named = {
-            k: x for k, x in ModuleBuffers(self._module, by_kind=True)().items() if is_plain(x)
-        }
-        named = {k: x for k, x in named.items() if not x.is_meta}
+        combined = ModuleBuffers(self._module, by_kind=True)
+        named = {k: x for k, x in combined().items() if is_plain(x) and not x.is_meta}
         named = {k: x for k, x in named.items() if x.is_floating_point() or x.is_complex()}
         pairs = zip(named.items(), checksums(list(named.values())), strict=True)
         return {name: (x.nbytes, checksum) for (name, x), checksum in pairs}

@@ -256,7 +256,7 @@ def test_the_line_for_nodes_of_two_ranks_trains(run, plan):
     expect_given(plan(), ranks=4, gpus_per_node=2, **links)
     assert "#" not in line  # no name selects replicas of several ranks
     arguments = yaml.safe_load(line)["strategy"]["init_args"]
-    assert (arguments["ranks_per_replica"], arguments["buffers"]) == ("node", "rank0")
+    assert (arguments["ranks_per_replica"], "buffers" in arguments) == ("node", False)
     run(4, devices=2, rate=4e6, strategy=lightning_sgd.OverlapLocalSGDStrategy(**arguments))
     expect_given(plan(), ranks=4, gpus_per_node=2, **links)
 

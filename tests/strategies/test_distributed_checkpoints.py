@@ -17,6 +17,7 @@ from lightning.pytorch import Callback
 from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
 from lightning.pytorch.plugins import AsyncCheckpointIO, TorchCheckpointIO
 from lightning.pytorch.utilities.exceptions import SIGTERMException
+from support.frozen_checkpoints import statistics_as_in_0_7_0
 from support.rank_processes import run_as_torchrun
 from support.replica_checkpoints import ShardedTied, Tied, fit, loader, make_trainer
 from support.replica_training import flat, on_ranks
@@ -62,9 +63,11 @@ def frozen(root, request, tmp_path):
 @pytest.mark.ranks
 def test_the_frozen_folder_resumes(frozen, tmp_path):
     strategy = partial(FILE, ranks_per_replica=2)
-    resume = partial(
-        fit, tmp_path, num_ranks=4, strategy=strategy, module=ShardedTied, resume=frozen
-    )
+
+    def resume(rank):
+        with statistics_as_in_0_7_0():
+            return fit(tmp_path, rank, 4, strategy, ShardedTied, resume=frozen)
+
     final, messages = on_ranks(tmp_path, 4, resume)[0]
     assert not [each for each in messages if "starts from" in each]
     torch.testing.assert_close(final, torch.load(frozen.with_name("final.pt")), rtol=0, atol=1e-10)

@@ -60,7 +60,9 @@ class Buffered(Plain):
 @pytest.mark.parametrize("late", [False, True])
 def test_buffers_of_every_dtype_follow_their_rule(tmp_path, late):
     def work(rank):
-        runs = [fit(tmp_path, rank, x, Buffered(late), 3) for x in (LOCAL, ELASTIC, MEAN)]
+        averaging = (partial(x, buffers="average") for x in (LOCAL, ELASTIC))
+        strategies = *averaging, MEAN, LOCAL, ELASTIC, ByzantineStrategy
+        runs = [fit(tmp_path, rank, x, Buffered(late), 3) for x in strategies]
         return [[x.tolist() for x in run.model.buffers()] for run in runs]
 
     def expected(integers, booleans, mask):
@@ -72,7 +74,8 @@ def test_buffers_of_every_dtype_follow_their_rule(tmp_path, late):
     of_rank_0 = expected([2, 8, 0], [1, 1, 0], [1, 0, 1])
     most_frequent = expected([2, 4, 0], [1, 1, 0], [0, 1, 1])
     for runs in on_ranks(tmp_path, 3, work):
-        assert runs == [of_rank_0, of_rank_0, most_frequent]
+        assert runs[:3] == [of_rank_0, of_rank_0, most_frequent]
+        assert runs[3:] == 3 * [[x.tolist() for x in rank_values(0)]]
 
 
 def test_a_buffer_that_only_one_rank_registers_stays_local(tmp_path):

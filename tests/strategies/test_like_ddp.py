@@ -265,7 +265,8 @@ def test_a_module_needs_no_optimizer_unless_it_computes_gradients(tmp_path):
             self.total += 1 + self.global_rank
 
     def work(rank):
-        assert fit(tmp_path, rank, LOCAL, Counts(), max_epochs=2).model.total == 4 * 1.5
+        strategy = partial(LOCAL, buffers="average")
+        assert fit(tmp_path, rank, strategy, Counts(), max_epochs=2).model.total == 4 * 1.5
         with pytest.raises(ValueError, match="an optimizer of the module's parameters"):
             fit(tmp_path, rank, LOCAL, With(lambda _: None))
 

@@ -161,8 +161,8 @@ def second_moment(module):
 @pytest.mark.parametrize(
     ("settings", "bad", "rank", "place"),
     [
-        ({}, (lambda module: module.statistics,), 1, "round after step 4"),
-        ({"buffers": "rank0"}, (lambda module: module.statistics,), 0, "round after step 4"),
+        ({"buffers": "average"}, (lambda module: module.statistics,), 1, "round after step 4"),
+        ({}, (lambda module: module.statistics,), 0, "round after step 4"),
         ({}, (lambda module: module.teacher,), 1, "consensus after step 7"),
         ({"optimizer_state": "average"}, (second_moment, torch.inf), 1, "state after step 4"),
     ],

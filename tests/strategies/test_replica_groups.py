@@ -205,7 +205,8 @@ def test_a_rank_without_a_loss_counts_as_zero_and_buffers_are_averaged(tmp_path)
         def training_step(self, batch, batch_idx):
             return loss_of(self.net, [each[: len(each) // 2] for each in batch])
 
-    actual = train(tmp_path, 2, of_two(LocalSGDStrategy), Skipping, max_epochs=1)
+    strategy = of_two(partial(LocalSGDStrategy, buffers="average"))
+    actual = train(tmp_path, 2, strategy, Skipping, max_epochs=1)
     assert_same_run(actual, train(tmp_path, 1, LocalSGDStrategy, Half, max_epochs=1))
 
 

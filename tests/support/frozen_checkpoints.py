@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import torch
 from lightning.pytorch import Callback, LightningDataModule, seed_everything
@@ -17,6 +18,7 @@ from torch.utils._pytree import keystr, tree_flatten_with_path
 import lightning_sgd
 from lightning_sgd import LpAttack, ResumableDataLoader
 from lightning_sgd.functional.distributed import quantization
+from lightning_sgd.strategies._averaging.fresh_statistics import FreshStatistics
 from support.callback_training import end_children, stopped_clock, using_clock
 from support.strategy_training import FORK, samples, sgd
 from support.training import NormalizedRegression, Regression, trainer
@@ -145,11 +147,26 @@ def round_as_in_0_5_0(monkeypatch):
     monkeypatch.setattr(quantization._FewBits, "_send_fed_", send)
 
 
+def statistics_as_in_0_7_0():
+    """Keep the batch statistics of training after an outer step, so that a final model compares exactly."""
+    return mock.patch.object(FreshStatistics, "_measure", return_value={})
+
+
+def with_last_iterate(ours, expected):
+    """Take the average out of the ``state_dict`` of today's checkpoint, if an earlier version did not write it."""
+    ours = dict(ours)
+    last = ours.pop("last_iterate", {})
+    for key, state in ours.get("callbacks", {}).items():
+        if "last_iterate" not in expected["callbacks"].get(key, {}):
+            last = state.get("last_iterate") or last
+    return {**ours, "state_dict": type(ours["state_dict"])({**ours["state_dict"], **last})}
+
+
 def content(file):
     """What a checkpoint holds, without what names a version or an hour."""
     saved = torch.load(file, weights_only=True)
     own = [key for key in saved if key.startswith("lightning_sgd")]
-    return {key: saved[key] for key in (*COMPARED, *own) if key in saved}
+    return {key: saved[key] for key in (*COMPARED, "last_iterate", *own) if key in saved}
 
 
 def as_earlier(ours, expected):
