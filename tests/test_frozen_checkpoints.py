@@ -84,7 +84,7 @@ def test_a_checkpoint_of_an_earlier_version_resumes(plugin, folder, tmp_path):
         # This run has no validation data. The stored one counted its empty measurements, which are now skipped.
         for state in expected["callbacks"].values():
             del state["schedule"]["last_full"]
-    assert_nearly_equal(as_earlier(ours, expected), expected)
+    assert_nearly_equal(as_earlier(with_last_iterate(ours, expected), expected), expected)
     with pytest.raises(AssertionError):  # the comparison can fail
         assert_nearly_equal(content(middle)["state_dict"], expected["state_dict"])
 
@@ -118,6 +118,7 @@ def test_a_checkpoint_resumes_with_renamed_weights(plugin, part, folder, tmp_pat
         return
     resume_renamed(plugin, part, folder, tmp_path)
     ours, expected = (content(place / "end.ckpt") for place in (tmp_path, folder / plugin.name))
+    ours = with_last_iterate(ours, expected)
     assert_nearly_equal(*(list(each["state_dict"].values()) for each in (ours, expected)))
     for key, state in expected.get("callbacks", {}).items():
         for name in state.keys() & {"parts", "times", "values", "last_values"}:

@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 import pytest
 import yaml
-from support.frozen_checkpoints import as_earlier, assert_nearly_equal, content
+from support.frozen_checkpoints import as_earlier, assert_nearly_equal, content, with_last_iterate
 from support.older_lightning import IS_OLDER
 from support.processes import run_ranks
 from support.sharding import torchrun
@@ -147,7 +147,8 @@ def test_a_run_ends_as_it_did_in_the_release(name, stored, plain_config, tmp_pat
 
     expected = trained_state(stored / "end.ckpt")
     for folder in commands:
-        assert_nearly_equal(as_earlier(trained_state(folder / "end.ckpt"), expected), expected)
+        ours = with_last_iterate(trained_state(folder / "end.ckpt"), expected)
+        assert_nearly_equal(as_earlier(ours, expected), expected)
     with pytest.raises(AssertionError):  # the comparison can fail
         assert_nearly_equal(content(stored / "middle.ckpt")["state_dict"], expected["state_dict"])
 

@@ -163,7 +163,8 @@ def constant(batch_size: int) -> Row:
     """Average the second half of a training at one batch size."""
     lr = max_learning_rate(constants_of(SPECTRUM), batch_size) / 2
     steps = NUM_SAMPLES // batch_size
-    module, callback = LeastSquares(SPECTRUM, batch_size, lr), TailAveraging(0.5)
+    module = LeastSquares(SPECTRUM, batch_size, lr)
+    callback = TailAveraging(0.5, keep_average=False)  # to compare it with the last weights
     fit(module, steps, steps, callback)
     exact = chained_risk(SPECTRUM, [batch_size] * steps, [lr] * steps, steps // 2)
     with callback.in_place(module):
@@ -185,7 +186,7 @@ def doubling() -> Row:
         critical_batch_size=critical,
     )
     module, counts = LeastSquares(FOUR, first.batch_size, first.lr), BatchCounts()
-    callback = TailAveraging(last.average_from or 0)
+    callback = TailAveraging(last.average_from or 0, keep_average=False)
     num_batches = sum(phase.num_steps * phase.batch_size for phase in plan) // first.batch_size
     fit(module, steps, num_batches, growth, callback, counts)
     sizes = [first.batch_size * count for count in Counter(counts.steps).values()]
