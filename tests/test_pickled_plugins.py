@@ -69,6 +69,8 @@ def stored(case):
 @pytest.mark.parametrize("case", cases())
 def test_a_plugin_that_a_release_has_pickled_works(case, tmp_path, is_full_matrix):
     today = build(case)
+    if case.startswith("TailAveraging"):
+        today.keep_average = False  # the default of these releases
     attributes = {"new": attributes_by_class(today)}
     settings = {k: x for k, x in vars(today).items() if type(x) in (bool, int, float, str)}
     # Releases without these attributes neither compensated nor corrected.

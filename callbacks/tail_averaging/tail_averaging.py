@@ -433,8 +433,6 @@ class TailAveraging(Reporter, TrainerCallback):
             state |= save_average(checkpoint, held.values_to_save(trainer, pl_module), trainer)
         elif held.is_kept and held.have_changed(pl_module):
             del state["last_iterate"]  # a resume continues from what the user has loaded
-        elif held.is_kept:
-            state["saved_samples"] = held.samples
         if has_shards and not isinstance(trainer.strategy, HasReplicas):
             # ModelParallelStrategy saves the callbacks of rank 0 only.
             state = gathered(state, trainer.is_global_zero)
@@ -472,13 +470,14 @@ class TailAveraging(Reporter, TrainerCallback):
         """Return the average, the statistics that belong to it, and the counts."""
         held = self._module_weights
         self._restore(self._worker_results.take())
+        kept = {"last_iterate": held.last_iterate, "saved_samples": held.samples}
         return {
             **self._weights.state_dict(),
             **self._statistics.state_dict(),
             "start": self._first_step,
             "last_update": self._last_update,
             "has_diverged": self._weights.has_diverged,
-            **({"last_iterate": held.last_iterate} if held.is_kept else {}),
+            **(kept if held.is_kept else {}),
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:

@@ -264,7 +264,7 @@ def test_tail_averaging_nests_inside_the_swap_of_an_ema(tmp_path, order):
         return [*map(torch.detach, run.lightning_module.parameters()), *ema.shadow]
 
     with pytest.warns(UserWarning, match="a weight average of its own"):
-        averaged = final(TailAveraging(start=0))
+        averaged = final(TailAveraging(start=0, keep_average=False))
     assert_equal(averaged, final(), "the weights and their EMA")
 
 

@@ -93,7 +93,9 @@ def test_an_option_goes_before_the_setting_of_a_checkpoint(command, houses, tmp_
     command("fit", "--config", "grownet.yaml")
     (saved,) = tmp_path.glob("checkpoints/*.ckpt")
     command("fit", "--config", "grownet.yaml", "--ckpt_path", saved, "--model.num_learners", "3")
-    assert GrowNet.load_from_checkpoint(max(tmp_path.glob("checkpoints/*.ckpt"))).num_fitted == 3
+    latest = max(tmp_path.glob("checkpoints/*.ckpt"))
+    assert GrowNet.load_from_checkpoint(latest).num_learners == 3
+    assert torch.load(latest)["grownet"]["phase"][0] == 2  # the third stage was trained
 
 
 def test_text_is_never_written_as_a_formula(tmp_path):

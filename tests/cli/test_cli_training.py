@@ -178,6 +178,7 @@ def test_the_help_of_a_class_names_its_arguments(command, capsys):
 def test_the_average_of_a_checkpoint_is_tested(fit, command):
     # w falls from 0 to -6; the config of the test does not know the callback.
     keep = ("--trainer.callbacks+=TailAveraging", "--trainer.callbacks.start=0")
+    keep += ("--trainer.callbacks.keep_average=false",)
     fit("--trainer.max_epochs", "2", *LOG, *keep, *KEEP_BEST[:1])
     checkpoint = next(Path().rglob("*.ckpt"))
     for name, words in {"average": ("--use", "average"), "trained": ()}.items():

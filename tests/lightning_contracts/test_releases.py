@@ -78,7 +78,7 @@ def test_weights_only_holds_where_checkpoint_io_has_no_such_argument(tmp_path, m
 
 @pytest.mark.ranks
 @pytest.mark.parametrize("first", ["pytorch_lightning", "lightning_sgd"])
-def test_the_standalone_package_keeps_its_logger_and_is_patched_in_any_order(first, tmp_path):
+def test_the_standalone_package_keeps_its_logger_and_is_supported_in_any_order(first, tmp_path):
     """The last import sets the logger, which is why this package must not import ``pytorch_lightning`` itself."""
     code = f"""
 import {first}, lightning_sgd
@@ -90,11 +90,10 @@ assert rank_zero.log.name.startswith("pytorch_lightning"), rank_zero.log
 pl.Trainer(accelerator="cpu", strategy="local_sgd", callbacks=lightning_sgd.RankMonitor(), logger=False)
 trainer = pl.Trainer(accelerator="cpu", max_steps=4, callbacks=[callback], logger=False)
 trainer.fit(BoringModel())
-trainer.save_checkpoint("weights.ckpt", weights_only=True)
 """
     command = [sys.executable, "-c", code]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, encoding="utf-8", check=True)
-    assert "not the average that TailAveraging validated" in done.stderr
+    assert "average of 2 iterates, kept in the module" in done.stderr
 
 
 @pytest.mark.parametrize(

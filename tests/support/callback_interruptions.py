@@ -237,6 +237,8 @@ def check_resume(subject, folder, world_size=1, timeout=HANG_SECONDS):
         for file in (middle, resumed / f"step={STEPS}.ckpt", through / f"step={STEPS}.ckpt")
     )
     key = subject.make().state_key
+    for name in "last_iterate", "saved_samples":  # TailAveraging restores these into the module
+        saved["callbacks"].get(key, {}).pop(name, None)
     for rank in range(world_size):
         restored = torch.load(f"{resumed / 'restored'}.{rank}", weights_only=True)
         assert_equal(restored, saved["callbacks"].get(key, {}), "the restored state")
