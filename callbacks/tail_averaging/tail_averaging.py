@@ -470,7 +470,8 @@ class TailAveraging(Reporter, TrainerCallback):
         """Return the average, the statistics that belong to it, and the counts."""
         held = self._module_weights
         self._restore(self._worker_results.take())
-        kept = {"last_iterate": held.last_iterate, "saved_samples": held.samples}
+        samples = {name: x for name, x in held.samples.items() if name in held.last_iterate}
+        kept = {"last_iterate": held.last_iterate, "saved_samples": samples}
         return {
             **self._weights.state_dict(),
             **self._statistics.state_dict(),
