@@ -72,7 +72,8 @@ def estimate_statistics(
             # Without momentum a layer averages over all batches, and the first one replaces the old statistics. They
             # are not reset, so that a layer which these batches skip keeps them.
             layer.get_buffer("num_batches_tracked").zero_()
-            layer.momentum, layer.training = None, True
+            layer.momentum = None
+            layer.training = True
         # A checkpoint may be saved inside a step, whose autocast has cached casts of other weights.
         torch.clear_autocast_cache()
         try:

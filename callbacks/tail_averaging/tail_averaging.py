@@ -609,9 +609,12 @@ class TailAveraging(Reporter, TrainerCallback):
 
 def _return_to_last_iterate(module: LightningModule, state: dict[str, Any]) -> None:
     """Take the last iterate out of a state and load it, unless the saved average was edited."""
-    named, last = named_tensors(module), state.pop("last_iterate", {})
+    last = state.pop("last_iterate", {})
     saved = state.get("saved_samples", {})
-    samples = {name: saved[name] for name in last if name in saved and name in named}
+    named = named_tensors(module)
+    # Not buffers, which a checkpoint of the trained parameters may omit.
+    params = (name for name, _ in module.named_parameters())
+    samples = {name: saved[name] for name in params if name in saved and name in last}
     if has_weights(named, samples):
         load_weights(module, last)
     else:

@@ -10,6 +10,7 @@ from typing import Any
 from lightning.pytorch import Trainer
 from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor
+from torch.utils.data import DataLoader
 
 from lightning_sgd._run.observer import observe
 from lightning_sgd._tensors.batches import clone_batch, tensors_in
@@ -45,7 +46,6 @@ class FreshStatistics:
         self._num_batches = NUM_BATCHES if is_averaged else NUM_BATCHES * trainer.world_size
         self._kept: deque[Any] = deque()
         self._can_estimate = False
-        self._norms = list(batch_norms(trainer.lightning_module))
         self._frozen: list[str] | None = None  # as of the last batch, if this run has had one
         self._preprocessing: set[str] = set()  # shared with the observer
         self._values: dict[str, Tensor] = {}
@@ -53,7 +53,8 @@ class FreshStatistics:
 
     def attach(self) -> None:
         """Observe the batches from now on, or warn if ``training_step`` cannot be called again."""
-        trainer, module = self._trainer, self._trainer.lightning_module
+        trainer = self._trainer
+        module = trainer.lightning_module
         obstacle = obstacle_to_extra_batches(trainer, module, None, can_keep=True)
         self._can_estimate = obstacle is None
         if obstacle is None:
@@ -67,9 +68,9 @@ class FreshStatistics:
         """Note which layers this batch updates, and keep a copy if the loader cannot be read a second time."""
         if not self._can_estimate:
             return
-        module = self._trainer.lightning_module
-        self._frozen = [name for name in self._norms if is_frozen(module.get_submodule(name))]
-        if can_draw(self._trainer.train_dataloader) or self._frozen == self._norms:
+        norms = batch_norms(self._trainer.lightning_module)
+        self._frozen = [name for name, norm in norms.items() if is_frozen(norm)]
+        if can_draw(self._trainer.train_dataloader) or len(self._frozen) == len(norms):
             return
         size = sum(x.numel() * x.itemsize for x in tensors_in(batch).values())
         wanted = math.ceil(self._num_batches / self._trainer.world_size)
@@ -91,7 +92,7 @@ class FreshStatistics:
         return {x: self._values.get(name, x).to(x, copy=True) for name, x in buffers.items()}
 
     def _measure(self, frozen: list[str]) -> dict[str, Tensor]:
-        if frozen == self._norms:
+        if not batch_norms(self._trainer.lightning_module, frozen):
             return {}
         try:
             return estimate_statistics(self._trainer, self._batches(), frozen)
@@ -101,12 +102,14 @@ class FreshStatistics:
 
     def _batches(self) -> Generator[Any, None, None]:
         trainer = self._trainer
-        if can_draw(trainer.train_dataloader):
-            yield from spread_batches(trainer, trainer.train_dataloader, self._num_batches)  # type: ignore[arg-type]  # checked
+        loader = trainer.train_dataloader
+        if isinstance(loader, DataLoader) and can_draw(loader):
+            yield from spread_batches(trainer, loader, self._num_batches)
             return
         # Equally many on all ranks, since a forward pass may communicate.
         (negative_count,) = reduce_max(trainer, [-len(self._kept)])
-        yield from map(clone_batch, list(self._kept)[int(negative_count) :])
+        fewest_batches = -int(negative_count)
+        yield from map(clone_batch, list(self._kept)[-fewest_batches:])
 
     def release(self) -> None:
         """Free the kept batches."""

@@ -204,7 +204,8 @@ class MeanModel(CommonModel):
         if compression is None or not (large := self._large(buffers)):
             return {}
         # By layer: the sums and the counts of a codebook are of no use apart.
-        layers, sizes = {x: _layer_of(name) for x, name in large.items()}, Counter[str]()
+        layers = {x: _layer_of(name) for x, name in large.items()}
+        sizes = Counter[str]()
         for buffer, layer in layers.items():
             sizes[layer] += buffer.nbytes
         count = sum(x.numel() for x in {x for each in self.replicas for x in each.tensors})

@@ -97,7 +97,8 @@ class SavedWeights:
 
     def with_replacements(self, checkpoint: dict[str, Any]) -> dict[str, Any]:
         """Return the checkpoint with the :attr:`replacements`, and the replaced entries if a run can resume from it."""
-        values, state = self.replacements, checkpoint.get("state_dict")
+        values = self.replacements
+        state = checkpoint.get("state_dict")
         if not values or not state:
             return checkpoint
         # The module's hook may have renamed or cast the entries since.

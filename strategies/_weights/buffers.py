@@ -30,7 +30,7 @@ class ModuleBuffers:
         if not self.by_kind:
             return dict(self.module.named_buffers())
         first_names: dict[Tensor, str] = {}
-        for name, buffer in persistent_buffers(self.module).items():
+        for name, buffer in _persistent_buffers(self.module).items():
             first_names.setdefault(buffer, name)
         return {name: buffer for buffer, name in first_names.items()}
 
@@ -38,7 +38,7 @@ class ModuleBuffers:
         """Return those that come from one rank as under DDP, because nothing says that their mean is of any use."""
         if not self.by_kind:
             return {}
-        statistics = statistics_names(self.module)
+        statistics = _statistics_names(self.module)
         return {k: x for k, x in self().items() if k not in statistics and not is_sharded(x)}
 
 
@@ -97,7 +97,7 @@ class FollowedBuffers(ModuleBuffers):
             )
 
 
-def persistent_buffers(module: nn.Module) -> dict[str, Tensor]:
+def _persistent_buffers(module: nn.Module) -> dict[str, Tensor]:
     """Return the persistent buffers under each of their names, whatever a module's ``state_dict`` leaves out."""
     return {
         f"{prefix}.{name}".removeprefix("."): buffer
@@ -107,7 +107,7 @@ def persistent_buffers(module: nn.Module) -> dict[str, Tensor]:
     }
 
 
-def statistics_names(module: nn.Module) -> set[str]:
+def _statistics_names(module: nn.Module) -> set[str]:
     """Name the running statistics of batch and instance normalization."""
     return {
         f"{prefix}.{name}".removeprefix(".")

@@ -203,6 +203,27 @@ def test_a_resume_continues_from_the_last_iterate_or_from_edits(tmp_path, is_edi
         assert torch.load(tmp_path / "start0").equal(expected)
 
 
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_a_checkpoint_without_buffers_resumes_from_the_last_iterate(tmp_path):
+    class OnlyParameters(NormalizedRegression):
+        strict_loading = False
+
+        def on_train_batch_end(self, *_):
+            self.last = flat(self)
+
+        def on_save_checkpoint(self, checkpoint):
+            state = checkpoint["state_dict"]
+            checkpoint["state_dict"] = {name: state[name] for name, _ in self.named_parameters()}
+
+    saver = ModelCheckpoint(tmp_path)
+    first = OnlyParameters(sgd)
+    run = trainer(tmp_path, callbacks=[TailAveraging(2), saver], enable_checkpointing=True)
+    run.fit(first, batches())
+    run = trainer(tmp_path, callbacks=[TailAveraging(2), Writes()], max_epochs=3)
+    run.fit(OnlyParameters(sgd), batches(), ckpt_path=saver.best_model_path)
+    assert torch.load(tmp_path / "start0").equal(first.last)
+
+
 class Writes(Callback):
     """Saves in the workers, after the average was left in the module."""
 

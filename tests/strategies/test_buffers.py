@@ -477,6 +477,21 @@ def test_a_single_device_has_fresh_statistics_after_an_outer_step_too(tmp_path):
     torch.testing.assert_close(state, expected)
 
 
+@pytest.mark.filterwarnings("ignore:You defined a `validation_step`", "ignore:Found 1 module")
+def test_a_norm_may_be_removed_while_an_outer_optimizer_trains(tmp_path):
+    class Shrinking(Normalized):
+        def on_train_batch_start(self, *_):
+            if self.global_step == 2:
+                del self.spare
+
+    module = Shrinking()
+    module.spare = nn.BatchNorm1d(4, affine=False)
+    trainer(tmp_path, strategy=diloco(), max_steps=4).fit(module, DataLoader(ROWS, 8))
+    state = module.net.state_dict()
+    expected = expected_statistics(state, [ROWS[start::16] for start in range(16)])
+    torch.testing.assert_close(state, expected)
+
+
 @pytest.mark.filterwarnings("ignore::UserWarning")
 def test_sync_batchnorm_does_nothing_on_one_device(tmp_path):
     run = trainer(tmp_path, strategy="sharded_step", sync_batchnorm=True)
