@@ -77,11 +77,11 @@ class _LoaderView:
         self, loader: DataLoader[Any], report: Callable[[TracedBatch], None], patches: Patches
     ) -> None:
         self.original, self.reports, self._patches = loader, [report], patches
-        self._index_sampler = _RecordingSampler(loader._index_sampler)
         self.collate_fn = FollowedCollate(loader.collate_fn, loader.batch_sampler is None)
 
     def traced_iterator(self) -> _TracedIterator:
         self._patches.remove()  # before workers pickle a data set that may refer to the loader
+        self._index_sampler = _RecordingSampler(self.original._index_sampler)
         return _TracedIterator(DataLoader._get_iterator(self), self)  # type: ignore[arg-type]  # stands for one
 
     def __getattr__(self, name: str) -> Any:

@@ -5,16 +5,14 @@ from __future__ import annotations
 import math
 import re
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from textwrap import fill
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 import numpy as np
 from lightning.pytorch.utilities import rank_zero_info
-from lightning.pytorch.utilities.combined_loader import CombinedLoader
 from torch.optim.lr_scheduler import SequentialLR
-from torch.utils.data import DataLoader
 
 from lightning_sgd._inputs.validation import expect
 from lightning_sgd._lightning.namespaces import STANDALONE, is_standalone
@@ -88,17 +86,13 @@ def _is_ours(plugin: object) -> bool:
 
 
 def examine_run(trainer: Trainer) -> Iterator[Finding]:
-    """Examine batches, schedules, intervals of monitors, and what a resumed run would need."""
+    """Examine batches, schedules and intervals of monitors."""
     # The collectives come first: all ranks come here, whatever they find below.
     yield _about_batches(trainer)
     check_folders(trainer)
     package = STANDALONE if is_standalone(trainer) else "lightning"
     yield from about_version(package, sys.modules[package].__version__)
     yield from examine_settings(trainer)
-    # Only for users who have chosen a plug-in that deals with resuming; `lightning-sgd doctor` always checks.
-    if _is_ours(trainer.strategy) or about_random_states(trainer).level == "ok":
-        yield about_position(CombinedLoader(trainer.train_dataloader).flattened)
-        yield about_random_states(trainer)
 
 
 def about_version(package: str, installed: str) -> Iterator[Finding]:
@@ -307,22 +301,6 @@ def _about_beginnings(trainer: Trainer) -> Iterator[Finding]:
                     f"{num_steps:.0f}; lower `{setting}`"
                 )
                 yield Finding("warning", "settings", text)
-
-
-def about_position(loaders: Iterable[object]) -> Finding:
-    """Say whether the training loaders can continue in the middle of an epoch."""
-    forgetful = [type(loader) for loader in loaders if not _keeps_position(loader)]
-    if not forgetful:
-        return Finding("ok", "data", "the training loader resumes in the middle of an epoch")
-    remedy = "save checkpoints at the end of an epoch"
-    if forgetful[0] is DataLoader:  # a library's own loader cannot be replaced
-        remedy = "use `lightning_sgd.ResumableDataLoader`, which takes the same arguments"
-    text = f"{forgetful[0].__name__} does not save its position: a run resumed mid-epoch repeats or skips samples"
-    return Finding("warning", "data", f"{text}; {remedy}")
-
-
-def _keeps_position(loader: object) -> bool:
-    return all(callable(getattr(loader, name, None)) for name in ("state_dict", "load_state_dict"))
 
 
 def about_random_states(trainer: Trainer) -> Finding:

@@ -87,18 +87,27 @@ class PendingRandomStates:
 
     Args:
         checkpoint: As Lightning reads it; tells where in an epoch it was written.
+        fetches_as_before: Tells whether the loaders continue without drawing a seed. Then the states are restored
+            before the first fetch, whose augmentations draw from them.
     """
 
     def __init__(
-        self, trainer: Trainer, states: Mapping[str, Any], checkpoint: Mapping[str, Any]
+        self,
+        trainer: Trainer,
+        states: Mapping[str, Any],
+        checkpoint: Mapping[str, Any],
+        fetches_as_before: Callable[[], bool],
     ) -> None:
+        self._fetches_as_before = fetches_as_before
         self.states, self._device = states, trainer.strategy.root_device
         loop = checkpoint.get("loops", {}).get("fit_loop", {})
         progress = loop.get("epoch_loop.batch_progress", {})
         epochs = loop.get("epoch_progress", {}).get("total", {})
         self.is_between_epochs = bool(progress.get("is_last_batch", False))
         is_in_epoch = epochs.get("started", 0) > epochs.get("processed", 0)
-        self._is_before_batches = is_in_epoch and not progress.get("current", {}).get("ready", 1)
+        current = progress.get("current", {})
+        self._is_before_batches = is_in_epoch and not current.get("ready", 1)
+        self._is_between_batches = current.get("ready") == current.get("processed")
         self._is_restored, self._patches = False, Patches()
         self._restore_in_time(trainer)
 
@@ -115,6 +124,11 @@ class PendingRandomStates:
     def release(self) -> None:
         """Remove the hooks from the trainer."""
         self._patches.remove()
+
+    @property
+    def _precede_fetch(self) -> bool:
+        """Whether the states are those from which the next fetch starts."""
+        return self._is_before_batches or (self._is_between_batches and self._fetches_as_before())
 
     def _restore(self) -> None:
         set_random_states(self.states, self._device)
@@ -138,7 +152,7 @@ class PendingRandomStates:
             if self.is_between_epochs and (is_next or not self._is_restored):
                 self._restore()
             start(data_fetcher)
-            if self._is_before_batches:
+            if self._precede_fetch:
                 self._restore()
 
         def validate(run: Callable[[], Any]) -> Any:
@@ -149,7 +163,7 @@ class PendingRandomStates:
             results = run()
             if self.is_between_epochs:  # the run is now where the original was
                 self.release()
-            else:
+            elif not self._precede_fetch:
                 self.states, self._is_restored = random_states(self._device), False
             return results
 

@@ -18,7 +18,6 @@ from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._run.preflight import (
     Finding,
     Level,
-    about_position,
     about_random_states,
     about_version,
 )
@@ -256,6 +255,7 @@ def _about_loader(built: CommandLine) -> Finding:
     from lightning.pytorch.utilities.combined_loader import CombinedLoader
 
     from lightning_sgd.callbacks import PrioritySampling
+    from lightning_sgd.data._sample_orders import saves_position, why_not_indexed
 
     source = built.datamodule or built.model
     try:
@@ -271,7 +271,11 @@ def _about_loader(built: CommandLine) -> Finding:
         return Finding("problem", "data", text)
     if any(isinstance(callback, PrioritySampling) for callback in built.trainer.callbacks):  # type: ignore[attr-defined]
         return Finding("ok", "data", "PrioritySampling resumes its draws in the middle of an epoch")
-    return about_position(loaders)
+    reasons = (why_not_indexed(loader) for loader in loaders if not saves_position(loader))
+    if reason := next(filter(None, reasons), None):
+        text = f"{reason}, so a run resumed mid-epoch repeats or skips samples"
+        return Finding("warning", "data", f"{text}; save checkpoints at the end of an epoch")
+    return Finding("ok", "data", "the training loader resumes in the middle of an epoch")
 
 
 def about_strategy(trainer: Trainer, ranks: int | None = None) -> Finding:

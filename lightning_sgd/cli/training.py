@@ -184,7 +184,7 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
             "--save_random_states",
             type=bool,
             default=True,
-            help="Save the RNG states in checkpoints, so that dropout resumes exactly.",
+            help="Save the RNG states and the position in the epoch, so that a run resumes exactly.",
         )
         parser.add_argument(
             "--predictions",

@@ -131,9 +131,12 @@ class ResumableDataLoader(DataLoader[T_co]):
         if restored is not None:
             _count_the_epoch()
         try:
-            self._position = self._here(self._num_done(restored))
-            self._indices.skip = self._position["num_batches"]
-            with torch.random.fork_rng(devices=[], enabled=self._had_workers()):
+            rest = self._indices.rest
+            num_done = self._num_done(restored) if rest is None else len(self) - len(rest)
+            self._position = self._here(num_done)
+            self._indices.skip = num_done
+            has_drawn_seed = self._had_workers() or (rest is not None and num_done > 0)
+            with torch.random.fork_rng(devices=[], enabled=has_drawn_seed):
                 batches = super().__iter__()
             for batch in batches:
                 self._position["num_batches"] += 1
@@ -177,6 +180,11 @@ class ResumableDataLoader(DataLoader[T_co]):
         return self._indices
 
 
+def continue_with(loader: ResumableDataLoader[Any], rest: list[Any]) -> None:
+    """End the epoch that is about to be read with these batches of indices, whatever position was loaded."""
+    loader._indices.rest = rest
+
+
 class RepeatableSampler(RandomSampler):
     """A random sampler whose order is determined by the seed and the epoch.
 
@@ -202,7 +210,9 @@ class RepeatableSampler(RandomSampler):
 
 
 class _Remaining:
-    """The batches of indices without the first ``skip`` ones, once."""
+    """The batches of indices without the first ``skip`` ones, or the ``rest`` in their place, once."""
+
+    rest: list[Any] | None = None
 
     def __init__(self, indices: Any) -> None:
         self.indices = indices
@@ -211,7 +221,8 @@ class _Remaining:
     def __iter__(self) -> Iterator[Any]:
         # A generator too: torch's iterator over workers asks twice and uses the second answer.
         skip, self.skip = self.skip, 0
-        yield from islice(iter(self.indices), skip, None)
+        rest, self.rest = self.rest, None
+        yield from islice(iter(self.indices), skip, None) if rest is None else rest
 
     def __len__(self) -> int:
         return len(self.indices)

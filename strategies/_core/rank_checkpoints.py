@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -23,6 +23,7 @@ from lightning_sgd._run.checkpoint_checks import is_download
 from lightning_sgd._run.checks import expect_distributed_target
 from lightning_sgd._run.manifest import Manifest, is_distributed
 from lightning_sgd._run.random_states import PendingRandomStates, random_states
+from lightning_sgd.data._epoch_position import EpochPosition, write_states
 from lightning_sgd.strategies._checkpoints import contents
 from lightning_sgd.strategies._checkpoints.contents import KEY, Checkpoint, Layout
 from lightning_sgd.strategies._checkpoints.edits import (
@@ -91,6 +92,11 @@ class RankCheckpoints:
         self._started = 0.0
         self._unedited: dict[str, int] = {}  # digests of the weights that were loaded as saved
 
+    @cached_property
+    def position(self) -> EpochPosition:
+        """Where this rank's training loaders are."""
+        return EpochPosition()
+
     def begin(self) -> None:
         """Note that a run has connected its ranks, and may load a checkpoint next."""
         self.is_awaited, self._started = True, time.time()
@@ -131,6 +137,7 @@ class RankCheckpoints:
             self._warn_of_missing_parameters(rank.module, checkpoint)
         part = None
         if "optimizer_states" in checkpoint and self.method.replicas:
+            write_states(checkpoint, self.position.states())
             checkpoint, part = self._with_own_part(rank, checkpoint)
         checkpoint = self.written.with_replacements(checkpoint)
         is_dumped, self.written = bool(self.written.state), SavedWeights({})
@@ -328,7 +335,9 @@ class RankCheckpoints:
         method.mark_diverged()
         method.load_own_state(state["own"])
         self.release_random_states()
-        self._random_states = PendingRandomStates(trainer, state["random"], checkpoint)
+        self._random_states = PendingRandomStates(
+            trainer, state["random"], checkpoint, self.position.fetches_as_before
+        )
 
     def release_random_states(self) -> None:
         """Forget the states of a training that had no first batch."""

@@ -236,6 +236,7 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         check_folders(self._trainer)
         self._checkpoints.begin()
         if self._trainer.state.fn == TrainerFn.FITTING:
+            self._checkpoints.position.attach(self._trainer)
             self.choose(None)
 
     def setup(self, trainer: Trainer) -> None:
@@ -512,6 +513,7 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         self._evaluation.detach()
         self._grace_period.remove()
         self._loaders.detach()
+        self._checkpoints.position.detach()
         if isinstance(self.launcher, ProgressLauncher):
             self.launcher.failure = None
         if self.common_model is not None:

@@ -22,6 +22,7 @@ from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors.batches import clone_batch, leaves
 from lightning_sgd._tensors.samples import has_plain_batches, loader_batch_size, worker_settings
+from lightning_sgd.data._sample_orders import saves_position, why_not_indexed
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
@@ -198,7 +199,7 @@ def _load_anew(loader: Any) -> Any:
         settings = worker_settings(loader) | {"num_workers": min(1, loader.num_workers)}
         settings |= {"collate_fn": loader.collate_fn, "generator": torch.Generator()}
         loader = DataLoader(loader.dataset, loader_batch_size(loader), **settings)
-    state = loader.state_dict() if _saves_position(loader) else None
+    state = loader.state_dict() if saves_position(loader) else None
     batch = next(iter(loader), None)
     if state is not None:
         loader.load_state_dict(state)
@@ -209,12 +210,8 @@ def _load_anew(loader: Any) -> Any:
     return batch
 
 
-def _saves_position(loader: object) -> bool:
-    return hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict")
-
-
 def _effect_on_resume(loader: object) -> str:
-    if not _saves_position(loader):
+    if not saves_position(loader) and why_not_indexed(loader):
         return "The resumed run counts them as done, and repeats the epoch's first batches: its loader has no state."
     if sized_len(loader) is None:
         return "The resumed run counts them as done, so its stream lags behind those of the other ranks."

@@ -23,6 +23,7 @@ from lightning_sgd._lightning.checkpoints import dump_checkpoint, restore_plugin
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._run.protocols import LooksAtIntervals
 from lightning_sgd._tensors.shards import local_part
+from lightning_sgd.data._sample_orders import saves_position
 from lightning_sgd.data.resumable import ResumableDataLoader
 from lightning_sgd.strategies._checkpoints.leaves import Place, leaf_at
 from lightning_sgd.strategies._comm.objects import UnreadableError, from_bytes
@@ -340,7 +341,7 @@ class DataPosition:
         """Note where the loader is, and the peer's :meth:`state_dict`."""
         trainer, self._state = self.trainer, state
         # A resumed loop counts batches that a loader without a state has never delivered.
-        if self._is_first and trainer.ckpt_path and not all(map(_is_stateful, self._loaders)):
+        if self._is_first and trainer.ckpt_path and not all(map(saves_position, self._loaders)):
             self._origin = (-1, 0)
         self._origin = self._origin or (trainer.current_epoch, position.num_batches_read(trainer))
 
@@ -388,17 +389,13 @@ class DataPosition:
         return loader if isinstance(loader, ResumableDataLoader) and not others else None
 
 
-def _is_stateful(loader: object) -> bool:
-    return hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict")
-
-
 def _is_stream(loader: object) -> bool:
     """Tell whether an epoch may continue where the last one was cut off."""
     is_sized = sized_len(loader) is not None
     if not isinstance(loader, DataLoader):
-        return _is_stateful(loader) or not is_sized
+        return saves_position(loader) or not is_sized
     if not has_iterable_dataset(loader):
         return not is_sized  # an endless sampler
     # New workers start from new copies of the dataset.
     keeps_dataset = loader.persistent_workers or not loader.num_workers
-    return _is_stateful(loader) or (keeps_dataset and not is_sized)
+    return saves_position(loader) or (keeps_dataset and not is_sized)

@@ -8,10 +8,11 @@ import numpy as np
 import pytest
 import torch
 from lightning.pytorch import Callback, seed_everything
+from lightning.pytorch.callbacks import LambdaCallback
 from lightning.pytorch.strategies import DDPStrategy
 from support.training import Regression, batches, trainer
 from support.waiting import HANG_TIMEOUT
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, DistributedSampler
 
 from lightning_sgd import LocalSGDStrategy, RandomStates, ResumableDataLoader
 from lightning_sgd._run.random_states import random_states, set_random_states
@@ -108,12 +109,19 @@ def test_beside_a_strategy_that_keeps_the_states_it_does_nothing(tmp_path):
 
 
 @pytest.mark.ranks
-def test_another_number_of_ranks_begins_with_states_of_its_own(tmp_path):
-    runs(tmp_path, RandomStates(), step=3, settings=two_ranks)
-    run = trainer(tmp_path, callbacks=[RandomStates()], max_epochs=3)
-    with pytest.warns(UserWarning, match="had 7 batches and now has 14"):  # of the loader
-        run.fit(Draws(tmp_path / "one"), resumable(), ckpt_path=tmp_path / "saved.ckpt")
-    assert run.state.finished
+def test_another_number_of_ranks_continues_with_the_rest_of_the_epoch(tmp_path):
+    dataset, seen = batches().dataset, []
+
+    def plain():
+        return DataLoader(dataset, batch_size=4, shuffle=True)
+
+    whole, rest = runs(tmp_path, RandomStates(), step=3, loader=plain, settings=two_ranks)
+    assert [each[:4] for each in rest] == [each[:4] for each in whole], "whatever the seed is"
+    record = LambdaCallback(on_train_batch_start=lambda _, __, batch, ___: seen.append(batch[0]))
+    run = trainer(tmp_path, callbacks=[RandomStates(), record], max_epochs=1)
+    run.fit(Draws(tmp_path / "one"), plain(), ckpt_path=tmp_path / "saved.ckpt")
+    left = list(DistributedSampler(dataset, num_replicas=1, rank=0, seed=0))[3 * 4 * 2 :]
+    assert torch.equal(torch.cat(seen), dataset.tensors[0][left])
 
 
 def test_a_test_in_between_leaves_the_generators_alone(tmp_path):
