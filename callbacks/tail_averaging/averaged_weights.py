@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -12,10 +13,11 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.trainer.states import TrainerFn
 from torch import Tensor, nn
 
+from lightning_sgd._run.protocols import SharesMeans
 from lightning_sgd._tensors.distributed import reduce_mean
 from lightning_sgd._tensors.shards import free_gathered_weights, is_sharded
 from lightning_sgd.callbacks.tail_averaging._renaming import mask_name, renamer
-from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
+from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, copy_elements_, unique
 from lightning_sgd.functional.optim.averaging import AverageKind, IterateAverage, combine
 from lightning_sgd.functional.precision import accumulation_dtype
 
@@ -219,16 +221,25 @@ def average_over_ranks(tensors: Sequence[Tensor], trainer: Trainer) -> None:
     """Replace tensors by their mean over the ranks, which call this together; shards by that over the replicas."""
     if trainer.world_size == 1:
         return
+    strategy = trainer.strategy
     for sharded in (False, True):
-        if chosen := [tensor for tensor in tensors if is_sharded(tensor) == sharded]:
-            flat = FlatBuffers(chosen)
-            flat.pack()
-            for buffer in flat.buffers:
-                if sharded:
-                    _average_over_replicas(buffer, trainer.lightning_module.device_mesh)
-                else:
-                    reduce_mean(buffer, trainer.world_size)
-            flat.unpack()
+        if chosen := unique([tensor for tensor in tensors if is_sharded(tensor) == sharded]):
+            all_reduce = partial(_all_reduce, chosen, trainer)
+            if isinstance(strategy, SharesMeans):
+                copy_elements_(chosen, strategy.shared_mean(chosen, all_reduce))
+            else:
+                copy_elements_(chosen, all_reduce())
+
+
+def _all_reduce(tensors: Sequence[Tensor], trainer: Trainer) -> Sequence[Tensor]:
+    flat = FlatBuffers(tensors)
+    flat.pack()
+    for buffer in flat.buffers:
+        if is_sharded(tensors[0]):
+            _average_over_replicas(buffer, trainer.lightning_module.device_mesh)
+        else:
+            reduce_mean(buffer, trainer.world_size)
+    return flat.views
 
 
 def _average_over_replicas(shards: Tensor, mesh: Any) -> None:

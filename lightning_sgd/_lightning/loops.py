@@ -59,6 +59,12 @@ def validation_loaders(trainer: Trainer) -> list[Any]:
     return [] if combined is None else list(combined.flattened)
 
 
+def starts_persistent_workers(trainer: Trainer) -> bool:
+    """Return whether the next validation of ``fit`` starts loader workers that outlive it."""
+    loaders = [x for x in validation_loaders(trainer) if getattr(x, "persistent_workers", False)]
+    return any(getattr(loader, "_iterator", None) is None for loader in loaders)
+
+
 def reloads_loaders(trainer: Trainer) -> bool:
     """Return whether the run asks for new data loaders in later epochs."""
     return bool(require(trainer, "reload_dataloaders_every_n_epochs"))

@@ -70,7 +70,7 @@ from lightning_sgd.strategies._checkpoints.saved_weights import SavedWeights
 from lightning_sgd.strategies._core.evaluation import Evaluation
 from lightning_sgd.strategies._core.payload import Payload
 from lightning_sgd.strategies._core.rank_checkpoints import RankCheckpoints
-from lightning_sgd.strategies._core.traffic_log import TrafficLog
+from lightning_sgd.strategies._core.traffic_log import PauseTraffic, TrafficLog
 from lightning_sgd.strategies._core.unwrapped import UnwrappedStrategy
 from lightning_sgd.strategies._guards.reload_history import History, LineChecksums, Sampler
 from lightning_sgd.strategies._guards.reload_watch import ReloadWatch
@@ -238,7 +238,7 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "_longest_period": _longest_period,
         "_resumed_from": None,
     },
-    Evaluation: {"_validation": None},
+    Evaluation: {"_validation": None, "counts": lambda _: PauseTraffic()},
     FollowedBuffers: {"by_kind": False},
     GossipPGAStrategy: {"lr_compensation": False},
     GracePeriod: {"_early_signals": None, "_patches": lambda _: Patches()},
@@ -283,7 +283,7 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "_num_fragments": 1,
     },
     StochasticSignStrategy: {"_zeroed": lambda _: ZeroedEntries(None)},
-    TrafficLog: {"payload": lambda _: Payload(nn.Module())},
+    TrafficLog: {"payload": lambda _: Payload(nn.Module()), "pauses": lambda _: PauseTraffic()},
     UnwrappedStrategy: {
         "_base_class": lambda old: matching(old.accelerator, DDPStrategy),
         "_grace_period": lambda _: GracePeriod(),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from torch import Tensor
@@ -67,6 +67,16 @@ class SavesRanks(Protocol):
 
     def note_swapped_out(self, trained: Mapping[str, Tensor]) -> None:
         """Resume from these weights, in whose place the module holds others while that checkpoint is saved."""
+
+
+@runtime_checkable
+class SharesMeans(Protocol):
+    """A strategy that counts a callback's means over the ranks, and keeps them for further uses at the same step."""
+
+    def shared_mean(
+        self, tensors: Sequence[Tensor], all_reduce: Callable[[], Sequence[Tensor]]
+    ) -> Sequence[Tensor]:
+        """Return the mean of tensors, from ``all_reduce`` or from an earlier call; a collective."""
 
 
 class StepReport(Protocol):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Literal, TypeAlias
 
 import torch
@@ -18,7 +19,13 @@ from lightning_sgd.functional.distributed.buffer_rounds import (
     STATISTICS,
     buffer_periods,
 )
-from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, elements, real, unique
+from lightning_sgd.functional.distributed.flat_buffers import (
+    FlatBuffers,
+    copy_elements_,
+    elements,
+    real,
+    unique,
+)
 from lightning_sgd.functional.distributed.step_time import BYTES_PER_ELEMENT
 from lightning_sgd.strategies._averaging.fresh_statistics import FreshStatistics
 from lightning_sgd.strategies._averaging.round_means import average_narrow, packed_buckets
@@ -30,6 +37,7 @@ from lightning_sgd.strategies._weights.buffers import ModuleBuffers
 from lightning_sgd.strategies._weights.hook_edits import combine_, discrete_tensors
 from lightning_sgd.strategies._weights.parameters import (
     OptimizerParameters,
+    clone_all,
     copy_all_,
     state_tensors,
 )
@@ -267,32 +275,54 @@ class MeanModel(CommonModel):
 
     def _load_mean(self) -> None:
         for replica in self.replicas:
-            if (source := self.model_to_average(replica)) is None and replica.is_shared:
-                continue
-            if source is not None and (reloaded := self._reloaded_since_step()):
-                pairs = zip(replica.tensors, source, strict=True)
-                source = [x.detach() if x in reloaded else other for x, other in pairs]
-            flat = replica.scratch()
-            self._back_up(flat.tensors, flat.views)
-            flat.pack(None if source is None else [*source, *replica.extra_tensors])
-            # A source must not hide a NaN in the weights, and a running mean of infinities is NaN.
-            for view, own in zip(flat.views, flat.tensors, strict=True) if source else ():
-                view.copy_(view.where(elements(own).isfinite(), elements(own).detach()))
-            if self.exchange is not None:
-                self.exchange.peers.all_reduce_mean(flat, Purpose.CONSENSUS, replica.num_steps)
-            flat.unpack()
+            if (source := self.model_to_average(replica)) is not None or not replica.is_shared:
+                self._load_weights(replica, source)
         if self.exchange is None:
             return
         # After the weights, whose tag detects a rank that is in another exchange.
         compared = self._presumed_constant()
         differing = self.exchange.differing(compared, self._step)
         self.identical = _without(compared, differing)
-        self._back_up([*differing, *self._varying_buffers])
+        varying = {*differing, *self._varying_buffers}
+        if tensors := [x for x in unique([*self._parameters, *self._buffers]) if x in varying]:
+            self._back_up(tensors)
+            combine = partial(self._combine_rest, tensors, differing)
+            common = self.kept.mean(self.exchange, "rest", self._step, tensors, combine)
+            self._back_up(tensors, common)
+            copy_all_(tensors, common)
+
+    def _load_weights(self, replica: OptimizerParameters, source: Sequence[Tensor] | None) -> None:
+        if source is not None and (reloaded := self._reloaded_since_step()):
+            pairs = zip(replica.tensors, source, strict=True)
+            source = [x.detach() if x in reloaded else other for x, other in pairs]
+        tensors = unique([*replica.tensors, *replica.extra_tensors])
+        inputs = [*tensors, *(source or ())]
+        average = partial(self._average_weights, replica, source)
+        mean = self.kept.mean(self.exchange, replica.index, self._step, inputs, average)
+        self._back_up(tensors, mean)
+        copy_elements_(tensors, mean)
+
+    def _average_weights(
+        self, replica: OptimizerParameters, source: Sequence[Tensor] | None
+    ) -> Sequence[Tensor]:
+        flat = replica.scratch()
+        flat.pack(None if source is None else [*source, *replica.extra_tensors])
+        # A source must not hide a NaN in the weights, and a running mean of infinities is NaN.
+        for view, own in zip(flat.views, flat.tensors, strict=True) if source else ():
+            view.copy_(view.where(elements(own).isfinite(), elements(own).detach()))
+        if self.exchange is not None:
+            self.exchange.peers.all_reduce_mean(flat, Purpose.CONSENSUS, replica.num_steps)
+        return flat.views
+
+    def _combine_rest(self, tensors: Sequence[Tensor], differing: Sequence[Tensor]) -> list[Tensor]:
+        """Combine the buffers and frozen parameters that differ in place, and return copies of ``tensors``."""
+        assert self.exchange is not None
         buffers = _without(differing, self._parameters)
         if self.buffer_policy != "local":
             self._take_discrete(buffers, Purpose.CONSENSUS)
             self._average_buffers(self._varying_buffers, Purpose.CONSENSUS)
         combine_(self.exchange, _without(differing, buffers), Purpose.CONSENSUS, self._step)
+        return clone_all(tensors)
 
     def _differing_in_round(self, buffers: Sequence[Tensor]) -> list[Tensor]:
         """Return the buffers that differ between ranks, without the integers that stay local in a round."""

@@ -729,7 +729,17 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     ) -> Mapping[str, Any]:
         """Combine the tensors of a state dictionary over the ranks."""
         copied = {} if self.common_model is None else self.common_model.copied_buffers()
-        return contents.mean_over_ranks(state, exchange, self.num_replica_steps, copied)
+        step = self.num_replica_steps
+        # Sorted: ModelPruning orders its entries by a set of strings, and so differently in each process.
+        names = sorted(name for name, x in state.items() if isinstance(x, Tensor))
+
+        def combine() -> list[Tensor]:
+            mean = contents.mean_over_ranks(state, exchange, step, copied)
+            return [mean[name] for name in names]
+
+        inputs = [state[name] for name in names]
+        means = self.kept.mean(exchange, ("saved", *names), step, inputs, combine)
+        return {**state, **dict(zip(names, means, strict=True))}
 
     def start_from_common(self) -> None:
         """Start every rank from the mean."""

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd._tensors.shards import LocalRows, is_sharded
-from lightning_sgd.strategies._checkpoints.leaves import Place, leaf_at, map_leaves
+from lightning_sgd.strategies._checkpoints.leaves import Place, completed, map_leaves
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import fingerprint
 from lightning_sgd.strategies._comm.objects import UnreadableError, from_bytes, to_bytes
@@ -51,14 +51,7 @@ def without_objects(part: Any, exchange: Collectives, step: int, *, is_folder: b
 
 def with_objects(part: Any, first: Any) -> Any:
     """Replace the placeholders by what the part of rank 0 has in their places."""
-
-    def fill(place: Place, leaf: Any) -> Any:
-        if isinstance(leaf, str) and leaf == PLACEHOLDER:
-            with suppress(LookupError, TypeError):  # a faulty rank may put one anywhere
-                return leaf_at(first, place)
-        return leaf
-
-    return map_leaves(fill, part)
+    return completed(part, first, PLACEHOLDER)
 
 
 def _is_opaque(value: Any) -> bool:

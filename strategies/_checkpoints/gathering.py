@@ -25,6 +25,7 @@ from lightning_sgd.strategies._checkpoints.contents import (
     with_ranks,
 )
 from lightning_sgd.strategies._checkpoints.foreign_objects import with_objects
+from lightning_sgd.strategies._checkpoints.kept_exchanges import KeptExchanges
 from lightning_sgd.strategies._checkpoints.leaves import Deferred, Place, map_leaves
 from lightning_sgd.strategies._checkpoints.pieces import (
     COMMON,
@@ -34,7 +35,6 @@ from lightning_sgd.strategies._checkpoints.pieces import (
     sharded_places,
 )
 from lightning_sgd.strategies._checkpoints.placement import in_memory
-from lightning_sgd.strategies._comm.checkpoint_parts import gather_parts
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._comm.objects import UnreadableError, from_file, from_frames
 
@@ -120,13 +120,16 @@ def _map(stream: IO[bytes]) -> mmap.mmap | None:
 
 
 def gather_pieces(
-    piece: Piece, exchange: Collectives | None, step: int, spool: Spool | None
+    piece: Piece, exchange: Collectives | None, step: int, spool: Spool | None, kept: KeptExchanges
 ) -> list[Any] | None:
     """Return the pieces of all ranks on rank 0, and ``None`` on the others. This is a collective."""
     if exchange is None:
         return [piece]
     sent = {key: value for key, value in piece.items() if key != COMMON}
-    pieces = gather_parts(exchange, sent, step, from_frames if spool is None else spool.read)
+    read = from_frames if spool is None else spool.read
+    pieces = kept.gather(exchange, "pieces", sent, step, read)
+    if spool is not None and kept.is_open:
+        kept.cleanups.callback(spool.close)
     return pieces and [piece, *pieces[1:]]
 
 

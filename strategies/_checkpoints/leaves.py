@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple, TypeAlias
 
 import torch
@@ -52,6 +53,23 @@ def leaf_at(tree: Any, place: Place) -> Any:
     for key in place:
         tree = tree[key]
     return tree
+
+
+def completed(tree: Any, source: Any, placeholder: str) -> Any:
+    """Replace a placeholder, wherever the tree has it, by what another tree has in that place.
+
+    Example:
+        >>> completed({"a": "?", "b": 2}, {"a": 1, "b": 1}, "?")
+        {'a': 1, 'b': 2}
+    """
+
+    def fill(place: Place, leaf: Any) -> Any:
+        if isinstance(leaf, str) and leaf == placeholder:
+            with suppress(LookupError, TypeError):  # a faulty rank may put one anywhere
+                return leaf_at(source, place)
+        return leaf
+
+    return map_leaves(fill, tree)
 
 
 class Deferred(ABC):

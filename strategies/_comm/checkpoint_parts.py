@@ -84,7 +84,7 @@ def gather_parts(
 
     Rank 0 gets an :class:`UnreadableError` in place of a part that it refuses to read, and the ``OSError`` in
     place of one that ``read`` cannot store. Its own part is not copied. The parts are checkpoint contents, so they
-    do not count as training traffic.
+    are counted apart from the traffic of training.
     """
     with exchange.timed(Purpose.STATE, step):
         # Parts are alike: what one rank keeps beside its weights, such as priorities, does not change their order.
@@ -97,7 +97,11 @@ def gather_parts(
 
 
 def _receive_part(exchange: Collectives, peer: int, read: Reader, limit: int) -> Any:
-    frames = receive_frames(lambda x: dist.recv(x, group_src=peer, group=exchange.messages), limit)
+    def receive(frame: Tensor) -> None:
+        dist.recv(frame, group_src=peer, group=exchange.messages)
+        exchange.count_gathered(peer, frame.nbytes)
+
+    frames = receive_frames(receive, limit)
     try:
         return read(frames, limit)
     except (UnreadableError, OSError) as error:

@@ -97,9 +97,11 @@ class Collectives:
         inside: The ranks of this rank's replica; ``None`` if it has one.
         side: A second connection between the replicas; see :meth:`add_side`.
         means_are_finite: Whether all means of trainable weights so far were checked, and had no infinite entry.
+        gathered_bytes: Of checkpoints, which this rank has received from other replicas, and :attr:`traffic` omits.
     """
 
     means_are_finite = False
+    gathered_bytes = 0
 
     def __init__(
         self,
@@ -459,6 +461,16 @@ class Collectives:
         traffic = (self._parent or self).traffic
         traffic.num_bytes += num_bytes
         traffic.num_messages += num_messages
+
+    def count_gathered(self, sender: int, num_bytes: int) -> None:
+        """Count a part of a checkpoint, unless it comes from this rank's replica."""
+        size = self.num_ranks // self.peers.num_ranks
+        if sender // size != self.rank // size:
+            self.gathered_bytes += num_bytes
+
+    def count_all_reduce(self, num_bytes: int) -> None:
+        """Count an all-reduce between these ranks that other code has run."""
+        self._count(*all_reduce_traffic(num_bytes, self.num_ranks))
 
     @contextmanager
     def timed(self, purpose: Purpose, step: int) -> Iterator[None]:

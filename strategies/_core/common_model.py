@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from lightning_sgd.strategies._checkpoints.kept_exchanges import KeptExchanges
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import checksums
 from lightning_sgd.strategies._comm.roll_call import RollCall
@@ -39,6 +40,7 @@ class CommonModel(ABC):
         identical: Frozen parameters and buffers that have been found equal on all ranks since the last batch.
         roll_call: Finds out whether all ranks have edited their weights, or have a new buffer.
         reloads: Finds out whether they have loaded other weights.
+        kept: Has the means of an earlier use at this step.
         combined_shapes: Of the tensors in which hooks have swapped in values that differed between ranks.
     """
 
@@ -56,6 +58,7 @@ class CommonModel(ABC):
         self._edited: dict[Tensor, Tensor] | None = None
         self.roll_call: RollCall | None = None
         self.reloads: ReloadWatch | None = None
+        self.kept = KeptExchanges()
         self.combined_shapes: set[torch.Size] = set()
         self.identical: list[Tensor] = []
         self.is_closed = False

@@ -9,6 +9,7 @@ from lightning.pytorch.utilities import rank_zero_warn
 from torch.nn import Module
 
 from lightning_sgd._lightning.checkpoints import wrap_dump_checkpoint
+from lightning_sgd._lightning.loops import around_iterator_creation, starts_persistent_workers
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd.functional.distributed.traffic import Traffic
 from lightning_sgd.strategies._checkpoints.contents import Checkpoint
@@ -17,6 +18,7 @@ from lightning_sgd.strategies._checkpoints.saved_weights import SavedWeights
 from lightning_sgd.strategies._comm.finite_means import has_met_nan
 from lightning_sgd.strategies._core.common_model import CommonModel
 from lightning_sgd.strategies._core.method import Family
+from lightning_sgd.strategies._core.traffic_log import PauseTraffic
 from lightning_sgd.strategies._stopping.open_validation import OpenValidation
 from lightning_sgd.strategies._stopping.stop_agreement import END, PAUSE
 from lightning_sgd.strategies._weights.hook_edits import warn_of_own_averages
@@ -28,6 +30,9 @@ class Evaluation:
 
     Lightning calls a strategy's hooks after those of the user, at both ends of a phase, so swaps in the two would not
     nest. The phases are wrapped instead.
+
+    Attributes:
+        counts: The bytes of this run's validations and checkpoints.
     """
 
     def __init__(self, method: Family, layout: ReplicaLayout) -> None:
@@ -35,6 +40,7 @@ class Evaluation:
         self.is_active = self._has_warned = False
         self._patches, self._final_traffic = Patches(), Traffic()
         self._validation: OpenValidation | None = None
+        self.counts = PauseTraffic()
 
     def attach(self, trainer: Trainer) -> None:
         """Wrap the phases of a training."""
@@ -45,12 +51,21 @@ class Evaluation:
         self._patches.wrap(loop, "on_run_end", self._run_end_hooks)
         self._patches.wrap(trainer.fit_loop, "run", self._train)
         self._patches.wrap(trainer.fit_loop, "on_run_end", self._end_training)
-        wrap_dump_checkpoint(self._patches, trainer, self._dump)
+        wrap_dump_checkpoint(self._patches, trainer, self._dump_counted)
+        # Workers that are forked meanwhile would keep the files of the gathered parts mapped.
+        around_iterator_creation(trainer, self._patches, self._released, with_first_batch=False)
+        self.method.kept.is_open = True
 
     def detach(self) -> None:
         """Restore Lightning's methods."""
         self._patches.remove()
         self._validation = None
+        self.method.kept.close()
+
+    @contextmanager
+    def _released(self) -> Iterator[None]:
+        self.method.kept.release()
+        yield
 
     def count_final_average(self) -> None:
         """Add its traffic, after the hooks of the end of training."""
@@ -150,10 +165,16 @@ class Evaluation:
     def _validate(self, original: Callable[[], Any]) -> Any:
         self._pause(PAUSE, reports=self.method.validates_common_model)
         trainer = self._module.trainer
+        if starts_persistent_workers(trainer):
+            self.method.kept.release()
         can_stop = self.method.exchange is not None and not trainer.sanity_checking
         self._validation = OpenValidation(trainer) if can_stop else None
         # After an exception the strategy swaps out, once the callbacks have undone their own swaps.
-        with self.method.paused_for_hooks(), self._active():
+        with (
+            self.counts.validating(self.method.exchange),
+            self.method.paused_for_hooks(),
+            self._active(),
+        ):
             if self.method.validates_common_model:
                 self._common.swap_in()
                 self._common.watch_edits()
@@ -189,6 +210,10 @@ class Evaluation:
             self._final_traffic = traffic - before
             _add(traffic, before - traffic)
             original()
+
+    def _dump_counted(self, *args: Any, **kwargs: Any) -> Checkpoint:
+        with self.counts.saving(self.method.exchange):
+            return self._dump(*args, **kwargs)
 
     def _dump(self, original: Callable[..., Checkpoint], *args: Any, **kwargs: Any) -> Checkpoint:
         self._pause(PAUSE)

@@ -14,6 +14,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_sgd.functional.distributed.traffic import Traffic
+from lightning_sgd.strategies._checkpoints.kept_exchanges import KeptExchanges
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._core.common_model import CommonModel
 from lightning_sgd.strategies._core.step_clock import StepClock
@@ -108,6 +109,16 @@ class Family(Method):
 
     save_distributed_checkpoint = False
     """Whether a checkpoint is a folder in which each rank writes its own part."""
+
+    @property
+    def could_distribute_checkpoints(self) -> bool:
+        """Whether the strategy has the argument ``save_distributed_checkpoint``, and it is not set."""
+        return False
+
+    @cached_property
+    def kept(self) -> KeptExchanges:
+        """What the validation and the checkpoints of one step share."""
+        return KeptExchanges()
 
     @property
     def overlaps_exchanges(self) -> bool:

@@ -161,7 +161,7 @@ class RankCheckpoints:
         # A dictionary that the user has made may be saved by rank 0 alone.
         is_together = exchange is not None and exchange.is_valid and (is_dumped or piece)
         with _spool_for(rank, filepath, piece) as spool:
-            pieces = piece and gather_pieces(piece, exchange, step, spool)
+            pieces = piece and gather_pieces(piece, exchange, step, spool, self.method.kept)
             with failing_together(exchange if is_together else None, step, filepath):
                 if pieces:
                     checkpoint = with_digests(

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
 from itertools import cycle
 
 from lightning.pytorch import Trainer
@@ -17,16 +20,55 @@ from lightning_sgd.functional.distributed.traffic import (
     all_reduce_traffic,
     broadcast_traffic,
 )
+from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._core.method import Family
 from lightning_sgd.strategies._core.payload import Payload
 from lightning_sgd.strategies._core.step_clock import ENOUGH_STEPS, StepClock
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 
 
+@dataclass
+class PauseTraffic:
+    """The bytes of validations and checkpoints, on one rank.
+
+    Attributes:
+        validation: Sent for validations, and as many received.
+        checkpoints: Likewise for checkpoints, also those that are saved during a validation.
+        gathered: Received on top of these, as the parts of other replicas.
+    """
+
+    validation: float = 0.0
+    checkpoints: float = 0.0
+    gathered: float = 0.0
+
+    @contextmanager
+    def validating(self, exchange: Collectives | None) -> Iterator[None]:
+        """Count a block as validation."""
+        before = _bytes_of(exchange)[0] - self.checkpoints
+        yield
+        self.validation += _bytes_of(exchange)[0] - self.checkpoints - before
+
+    @contextmanager
+    def saving(self, exchange: Collectives | None) -> Iterator[None]:
+        """Count a block as part of a checkpoint."""
+        sent_before, gathered_before = _bytes_of(exchange)
+        yield
+        sent, gathered = _bytes_of(exchange)
+        self.checkpoints += sent - sent_before
+        self.gathered += gathered - gathered_before
+
+
+def _bytes_of(exchange: Collectives | None) -> tuple[float, float]:
+    return (0, 0) if exchange is None else (exchange.traffic.num_bytes, exchange.gathered_bytes)
+
+
 class TrafficLog:
     """Reports on one run of a method."""
 
-    def __init__(self, method: Family, trainer: Trainer, is_sharded: bool) -> None:
+    def __init__(
+        self, method: Family, trainer: Trainer, is_sharded: bool, pauses: PauseTraffic
+    ) -> None:
+        self.pauses = pauses
         self.method, self.trainer, self.is_sharded = method, trainer, is_sharded
         self.exchange = exchange = method.exchange
         self.size = exchange.inside.num_ranks if exchange and exchange.inside else 1  # of a replica
@@ -120,7 +162,7 @@ class TrafficLog:
         return f" at {clock.times()}" if clock is not None and clock.traffic.num_steps else ""
 
     def finding(self) -> Finding:
-        """Return the steps, their time, and the bytes sent beside DDP's."""
+        """Return the steps, their time, and the bytes of the whole run beside DDP's."""
         steps = ", ".join(str(replica.num_steps) for replica in self.method.replicas)
         if self.exchange is None:
             summary = f"{steps} steps, nothing to exchange."
@@ -142,16 +184,43 @@ class TrafficLog:
         where = "" if self.size == 1 else " to other replicas"
         if not self.is_sharded:
             gradients /= self.size
+        pauses, sent = self.pauses, traffic.num_bytes
+        training = sent - pauses.validation - pauses.checkpoints
+        saving = pauses.checkpoints + pauses.gathered
+        moved = f"{_total(sent)} sent"
+        if pauses.gathered:
+            moved += f", {_total(sent + pauses.gathered)} received"
         return Finding(
             severity="info",
             code="traffic",
-            summary=f"{steps}{self.pace()}; {_total(traffic.num_bytes)} sent ({_total(gradients)} with DDP).",
+            summary=f"{steps}{self.pace()}; {moved} ({_total(gradients)} with DDP).",
+            action=self._cheaper_saves() if saving > training + pauses.validation else None,
             details=(
                 f"Rank 0 sent that{where} in {traffic.num_messages} messages, and waited {traffic.seconds:.2f} s for "
-                "the other ranks. DDP would all-reduce the gradients in every step."
+                f"the other ranks. In each direction, training took {_total(training)} and validation "
+                f"{_total(pauses.validation)}. For checkpoints, it sent {_total(pauses.checkpoints)} and received "
+                f"{_total(saving)}, besides what is written to storage. DDP would all-reduce the gradients in every "
+                "step, and send nothing for a checkpoint."
             ),
-            values={"bytes_sent": traffic.num_bytes, "ddp_bytes": gradients},
+            values={
+                "bytes_sent": sent,
+                "bytes_received": sent + pauses.gathered,
+                "training_bytes": training,
+                "validation_bytes": pauses.validation,
+                "checkpoint_bytes_sent": pauses.checkpoints,
+                "checkpoint_bytes_received": saving,
+                "ddp_bytes": gradients,
+            },
         )
+
+    def _cheaper_saves(self) -> str:
+        """Name the remedies for checkpoints that take more bytes than the rest of the run."""
+        action = "Checkpoints caused most of this traffic. Save less often"
+        if self.pauses.gathered:
+            action += ", or keep the best model with `save_weights_only=True`"
+        if self.pauses.gathered and self.method.could_distribute_checkpoints:
+            action += ". With `save_distributed_checkpoint=True`, each rank writes its own part"
+        return f"{action}."
 
 
 def _total(num_bytes: float) -> str:

@@ -1,7 +1,7 @@
 """The base of strategies that leave the module unwrapped and communicate outside of forward and backward pass."""
 
 from abc import abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from datetime import timedelta
 from functools import cached_property, partial
@@ -42,7 +42,7 @@ from lightning_sgd.strategies._core.evaluation import Evaluation
 from lightning_sgd.strategies._core.method import Family
 from lightning_sgd.strategies._core.rank_checkpoints import Rank, RankCheckpoints
 from lightning_sgd.strategies._core.step import Phase, Step
-from lightning_sgd.strategies._core.traffic_log import TrafficLog
+from lightning_sgd.strategies._core.traffic_log import PauseTraffic, TrafficLog
 from lightning_sgd.strategies._guards import requirements
 from lightning_sgd.strategies._guards.gradient_hooks import (
     STEP_HOOKS,
@@ -158,10 +158,13 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         """Reset everything for a new run."""
         self._checkpoints.release_random_states()
         self.shared_stop = None
-        self._traffic_log = TrafficLog(self, self._trainer, self._layout.is_sharded)
+        self._traffic_log = TrafficLog(
+            self, self._trainer, self._layout.is_sharded, self._evaluation.counts
+        )
         if self.exchange is not None:
             self.exchange.traffic = Traffic()
         self.common_model = self.make_common_model()
+        self.common_model.kept = self.kept
         if self.exchange is not None and self._timeout:
             self.common_model.roll_call = self.exchange.make_roll_call(self._timeout)
 
@@ -255,10 +258,11 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         self._refuse_unsupported()
         self._connect()
         super().setup(trainer)
+        self._evaluation.counts = PauseTraffic()
         self._begin_with_optimizers()
         self._checkpoints.restored = None
         self._evaluation.attach(trainer)
-        self._grace_period.time_saves(trainer, has_folders=self._is_gathered)
+        self._grace_period.time_saves(trainer, has_folders=self.could_distribute_checkpoints)
         if self.exchange is not None:
             stops_together = self.sigterm_every_n_batches != 0
             self._grace_period.note_early_signals(trainer, is_shared=stops_together)
@@ -404,6 +408,7 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         if len(self.optimizers) != len(self.replicas):
             self._begin_anew()
         self._follow_optimizers()
+        self.kept.release()
         self.mark_diverged()
         if self._overrides_step or not self._module.automatic_optimization:
             self._direct_steps = self._direct_steps or DirectSteps(self._phases, self._trainer)
@@ -540,11 +545,11 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         super().setup_optimizers(trainer)
         folders = [getattr(each, "dirpath", None) for each in trainer.checkpoint_callbacks]
         is_buffered = not all(is_streamed(self.checkpoint_io, folder) for folder in folders)
-        if self._is_gathered and is_buffered and self.world_size > 1:
+        if self.could_distribute_checkpoints and is_buffered and self.world_size > 1:
             warn_unless_it_fits(self._module, self.optimizers, *self._saved_copies)
 
     @property
-    def _is_gathered(self) -> bool:
+    def could_distribute_checkpoints(self) -> bool:
         return self._has_checkpoint_formats and not self.save_distributed_checkpoint
 
     def save_checkpoint(
@@ -554,7 +559,8 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         if preemption.has_lost_ranks(self.launcher, filepath):
             return
         if not self._evaluation.withholds(filepath, is_updating=self._phases.is_updating):
-            self._checkpoints.save(self._rank, checkpoint, filepath, storage_options)
+            with self._evaluation.counts.saving(self.exchange):
+                self._checkpoints.save(self._rank, checkpoint, filepath, storage_options)
 
     def load_checkpoint(
         self, checkpoint_path: CheckpointPath, weights_only: bool | None = None
@@ -583,6 +589,22 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
     def note_swapped_out(self, trained: Mapping[str, Tensor]) -> None:
         """Resume from these weights, in whose place the module holds others while a checkpoint is saved."""
         self._checkpoints.written.swapped_out = trained
+
+    def shared_mean(
+        self, tensors: Sequence[Tensor], all_reduce: Callable[[], Sequence[Tensor]]
+    ) -> Sequence[Tensor]:
+        """Return a callback's mean over the ranks, from ``all_reduce`` or from an earlier call at this step."""
+        if (exchange := self.exchange) is None:
+            return all_reduce()
+
+        def count() -> Sequence[Tensor]:
+            mean = all_reduce()
+            ranks = exchange.peers if self._layout.is_sharded else exchange
+            ranks.count_all_reduce(sum(x.nbytes for x in mean))
+            return mean
+
+        key = "callback", *(x.shape for x in tensors)
+        return self.kept.mean(exchange, key, self.num_replica_steps, tensors, count)
 
     def rank_state(self, checkpoint: dict[str, Any]) -> dict[str, Any]:
         """Return the checkpoint with this rank's own weights, and without the frozen ones that all ranks share."""

@@ -88,11 +88,11 @@ class FlatBuffers:
 
     def pack(self, source: Sequence[Tensor] | None = None) -> None:
         """Copy the tensors, or others of the same shapes (``source``), into the buffers."""
-        _copy(self.views, self.tensors if source is None else source)
+        copy_elements_(self.views, self.tensors if source is None else source)
 
     def unpack(self, into: Sequence[Tensor] | None = None) -> None:
         """Copy the buffers into the tensors, or others of the same shapes (``into``)."""
-        _copy(self.tensors if into is None else into, self.views)
+        copy_elements_(self.tensors if into is None else into, self.views)
 
     def _key(self, tensor: Tensor) -> tuple[torch.device, torch.dtype]:
         dtype = torch.float64 if self.exact else accumulation_dtype(tensor.dtype)
@@ -250,7 +250,8 @@ def elements(tensor: Tensor) -> Tensor:
 
 
 @torch.no_grad()
-def _copy(into: Sequence[Tensor], source: Sequence[Tensor]) -> None:
+def copy_elements_(into: Sequence[Tensor], source: Sequence[Tensor]) -> None:
+    """Copy the :func:`elements` of tensors into those of others."""
     foreach_copy_([elements(x) for x in into], [elements(x) for x in source])
 
 
