@@ -142,12 +142,16 @@ def _faster_strategy(plan: Plan, times: StepTimes) -> Finding:
     loss = loss if run.num_nodes <= MAX_REPLICAS else "loss unknown at this scale"
     first = "remove `sync_batchnorm` and " if run.sync_batchnorm else ""
     line = plan.strategy_yaml()
+    step = f"{milliseconds(plan.step)}, plus validation and checkpoints"
     return Finding(
         severity="info",
         code="faster_strategy",
         summary=f"communication slows DDP down: {times}.",
-        action=f"For about {milliseconds(plan.step)} ({loss}), {first}try:\n{line}",
-        details="Losses are relative to DDP's, for small models, 4 replicas and period 4.",
+        action=f"For about {step} ({loss}), {first}try:\n{line}",
+        details=(
+            "Losses are relative to DDP's, for small models, 4 replicas and period 4. A validation can take an "
+            "uncompressed average, and a checkpoint file sends every replica's state to rank 0."
+        ),
         values={**times.values, "advised_step_seconds": plan.step, "yaml": line},
     )
 

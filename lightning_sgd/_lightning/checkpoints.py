@@ -10,7 +10,7 @@ from lightning.fabric.plugins import CheckpointIO, TorchCheckpointIO
 from lightning.fabric.utilities.cloud_io import _load
 from lightning.fabric.utilities.types import _PATH
 from lightning.pytorch import Callback, Trainer
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import ModelCheckpoint, OnExceptionCheckpoint
 from lightning.pytorch.plugins import AsyncCheckpointIO
 from lightning.pytorch.trainer.states import TrainerFn
 from torch import Tensor
@@ -64,6 +64,14 @@ def space_requeue_versions(patches: Patches, trainer: Trainer, index: int, count
         return f"{stem}_{int(number) + (index - int(number)) % count}.ckpt"
 
     patches.wrap(require(trainer, "_checkpoint_connector"), "hpc_save_path", save_path)
+
+
+def preemption_path(trainer: Trainer) -> CheckpointPath:
+    """Return the file from which a restarted SLURM job resumes: that of ``OnExceptionCheckpoint``, or a new one."""
+    for callback in trainer.checkpoint_callbacks:
+        if is_instance(callback, OnExceptionCheckpoint):
+            return callback.ckpt_path
+    return str(require(trainer, "_checkpoint_connector").hpc_save_path(trainer.default_root_dir))
 
 
 def guard_model_checkpoints(patches: Patches, trainer: Trainer, allows: Callable[[], bool]) -> None:

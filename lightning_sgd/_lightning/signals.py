@@ -57,6 +57,11 @@ def user_signal_handlers(trainer: Trainer, installed: object) -> list[Callable[.
     ]
 
 
+def is_lightnings_handler(trainer: Trainer, installed: object) -> bool:
+    """Return whether a handler is Lightning's. It installs none for a requeue signal that has one already."""
+    return hasattr(installed, "signal_handlers") and not user_signal_handlers(trainer, installed)
+
+
 def requeue_signal(trainer: Trainer) -> int | None:
     """Return the signal by which SLURM asks for a checkpoint and a place in the queue, if Lightning answers it."""
     environment = cluster_environment(trainer)

@@ -131,6 +131,7 @@ def describe(plan: Plan, today: Plan) -> str:
             f"(float32, Adam, without activations).{saving}"
         ),
         f"Traffic per node and step: {decimal(round(plan.traffic))}, with {baseline} {decimal(round(today.traffic))}.",
+        _pauses(plan),
         (
             f"n = {run.ranks} ranks{nodes}, T = {plan.num_steps:.0f} steps of {_time(plan.step)}, "
             f"c = {_time(run.compute)} of computation in each, r = {rate / 1e6:.6g} Mbit/s, "
@@ -138,6 +139,16 @@ def describe(plan: Plan, today: Plan) -> str:
         ),
     ]
     return "\n".join(lines)
+
+
+def _pauses(plan: Plan) -> str:
+    text = "Time and traffic leave out validation and checkpoints."
+    if plan.is_exact:
+        return text
+    text += " A step with either can take one uncompressed average"
+    if plan.save_distributed_checkpoint:
+        return f"{text}."
+    return f"{text}, and rank 0 gathers most of a checkpoint's {decimal(plan.checkpoint)}."
 
 
 def _loss(plan: Plan) -> str:

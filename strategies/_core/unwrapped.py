@@ -496,11 +496,13 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         self._layout.reshard(self._module)
         self.finalize()
         self._evaluation.count_final_average()
-        if self.shared_stop is not None:
-            self.shared_stop.finish()
+        if (stop := self.shared_stop) is not None:
+            stop.finish()
             self.shared_stop = None
         self._traffic_log.record(self.num_replicas)
         report_findings(self._trainer, self, self._make_findings())
+        if stop is not None:
+            stop.raise_postponed()
 
     def teardown(self) -> None:
         """Free the buffers, restore Lightning's methods, and release the store of the process group."""

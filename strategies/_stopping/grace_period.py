@@ -19,7 +19,7 @@ from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._lightning.signals import after_signal_registration, requeue_signal
 from lightning_sgd._system import loader_workers
-from lightning_sgd.strategies._stopping.signal_notes import SignalNotes
+from lightning_sgd.strategies._stopping.signal_notes import SignalNotes, handled_user_signals
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
@@ -54,7 +54,8 @@ class GracePeriod:
     def shield_workers(self, trainer: Trainer, iterable: object) -> None:
         """Let the workers of a loader, or of those that it wraps, outlive the signals to which the ranks react."""
         requeue = requeue_signal(trainer)
-        loader_workers.shielded_signals = {signal.SIGTERM, signal.SIGINT, requeue or signal.SIGTERM}
+        stops = {signal.SIGTERM, signal.SIGINT, requeue or signal.SIGTERM}
+        loader_workers.shielded_signals = stops | handled_user_signals()
         for loader in loader_workers.loaders_with_workers(iterable):
             context = loader.multiprocessing_context
             if (context or multiprocessing).get_start_method() not in loader_workers.START_METHODS:
@@ -96,12 +97,12 @@ class GracePeriod:
     def remove(self) -> None:
         """Restore the trainer and the loaders."""
         self._patches.remove()
-        if (signals := self.take_early_signals()) is not None:
-            signals.abandon()
         contexts, self._contexts = self._contexts, ()
         for reference, context in contexts:
             if (loader := reference()) is not None:
                 loader.multiprocessing_context = context if loader.num_workers else None
+        if (signals := self.take_early_signals()) is not None:
+            signals.abandon()
 
 
 def _saves(trainer: Trainer) -> bool:

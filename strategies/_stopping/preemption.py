@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING, cast
 from lightning.pytorch import LightningModule
 from lightning.pytorch.utilities import rank_zero_warn
 
+from lightning_sgd._lightning.checkpoints import after_writes, preemption_path
 from lightning_sgd._lightning.fetching import (
     after_fetches,
     fetches_for_validation,
@@ -58,7 +60,8 @@ class SharedStop:
     only take note. Slower ranks then catch up with the fastest, and all can write their part of a checkpoint.
 
     SIGTERM and Ctrl-C stop the training. The signal by which SLURM asks for a checkpoint and a place in the queue is
-    answered by Lightning's own handler, on all ranks at once; the training then goes on.
+    answered by Lightning's own handler, on all ranks at once; the training then goes on. If the program has its own
+    handler for that signal, all ranks save first. A handler that raises stops the training as SIGTERM does.
 
     Args:
         trainer: Its signal handlers and its hooks are replaced until :meth:`remove`.
@@ -96,8 +99,8 @@ class SharedStop:
 
     @property
     def is_signalled(self) -> bool:
-        """Whether this rank has received SIGTERM or Ctrl-C, to which all ranks have yet to react."""
-        return self._notes[Note.TERMINATE] or self._notes[Note.INTERRUPT]
+        """Whether this rank has received a signal that stops the training, to which all ranks have yet to react."""
+        return any(self._notes[x] for x in (Note.TERMINATE, Note.INTERRUPT, Note.HANDLER_RAISED))
 
     def _is_wanted(self) -> bool:
         awaits_requeue = self._notes[Note.REQUEUE] and not self._was_requeued
@@ -128,6 +131,11 @@ class SharedStop:
             if notes[Note.FAILED_LOADER]:
                 rank_zero_warn(self._describe_loaders(resumes=False))
         self.remove()
+
+    def raise_postponed(self) -> None:
+        """Raise what a handler of the program has raised too late to stop the training."""
+        if self._signals.postponed is not None:
+            raise self._signals.postponed
 
     def leave(self) -> None:
         """Wait after an agreed stop until all ranks have saved: launchers kill the others when one has exited."""
@@ -209,11 +217,14 @@ class SharedStop:
             if notes[Note.REQUEUE] and not self._was_requeued:
                 # Ranks that receive the signal later must not write a second checkpoint.
                 self._was_requeued = True
-                self._signals.requeue()
+                notes = self._requeue(notes)
             if notes[Note.TERMINATE]:
                 mark_sigterm_received(self.trainer)
                 self._announce_stop("A rank received SIGTERM", notes)
-                raise sigterm_exception(self.trainer)
+                raise self._exit()
+            if notes[Note.HANDLER_RAISED]:
+                self._announce_stop("A signal handler has ended the run", notes)
+                raise self._exit()
             if notes[Note.INTERRUPT]:
                 self._announce_stop("Ctrl-C", notes)
                 raise KeyboardInterrupt
@@ -221,6 +232,27 @@ class SharedStop:
                 self._announce_stop("The job was requeued", notes)
                 raise sigterm_exception(self.trainer)
         self._agreement.watch()
+
+    def _requeue(self, notes: list[bool]) -> list[bool]:
+        """Answer SLURM's signal, and return the notes of all ranks after that."""
+        if not self._signals.has_foreign_requeue:
+            self._signals.requeue()
+            return notes
+        # Such a handler saves nothing, and may have the job killed.
+        self.trainer.save_checkpoint(preemption_path(self.trainer))
+        is_written = threading.Event()
+        after_writes(self.trainer.strategy.checkpoint_io, is_written.set)
+        is_written.wait()
+        self._meet()
+        self._signals.requeue()
+        return self._meet()
+
+    def _exit(self) -> BaseException:
+        """Return what ends this rank. One that was forked or spawned saves only after Lightning's own exception."""
+        postponed = self._signals.postponed
+        if postponed is None or isinstance(self.trainer.strategy.launcher, ProgressLauncher):
+            return sigterm_exception(self.trainer)
+        return postponed
 
     def _announce_stop(self, reason: str, notes: list[bool]) -> None:
         self.is_agreed, trainer = True, self.trainer

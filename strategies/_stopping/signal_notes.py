@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from lightning.pytorch.utilities import rank_zero_info
 
 from lightning_sgd._lightning.signals import (
+    is_lightnings_handler,
     mark_sigterm_received,
     requeue_signal,
     user_signal_handlers,
@@ -29,6 +30,13 @@ class Note(IntEnum):
     INTERRUPT = 1
     REQUEUE = 2
     FAILED_LOADER = 3
+    HANDLER_RAISED = 4
+
+
+def handled_user_signals() -> set[int]:
+    """Return those of SIGUSR1 and SIGUSR2 that have a handler. Schedulers announce a preemption by them."""
+    numbers = (getattr(signal, name, None) for name in ("SIGUSR1", "SIGUSR2"))
+    return {number for number in numbers if number and callable(signal.getsignal(number))}
 
 
 class SignalNotes:
@@ -39,10 +47,12 @@ class SignalNotes:
 
     Attributes:
         notes: One for each :class:`Note`.
+        postponed: What a handler of the program has raised, usually to exit. It waits until all ranks have saved.
     """
 
     def __init__(self, trainer: Trainer, *, is_shared: bool) -> None:
         self.notes = [False] * len(Note)
+        self.postponed: BaseException | None = None
         self._trainer = trainer
         self._is_shared = is_shared
         self._replaced: dict[int, Any] = {}
@@ -62,6 +72,8 @@ class SignalNotes:
             self._set_handler(signal.SIGINT, self._on_interrupt)
         if (requeue := requeue_signal(self._trainer)) is not None:
             self._set_handler(requeue, self._on_requeue)
+        for number in handled_user_signals() - {requeue}:
+            self._set_handler(number, partial(self._call_foreign, signal.getsignal(number)))
 
     def remove(self) -> None:
         """Restore the handlers."""
@@ -73,12 +85,34 @@ class SignalNotes:
         self.remove()
         if self.notes[Note.TERMINATE]:
             mark_sigterm_received(self._trainer)
+        if self.postponed is not None:
+            raise self.postponed
+
+    @property
+    def has_foreign_requeue(self) -> bool:
+        """Whether the program answers SLURM's signal in place of Lightning, as submitit does."""
+        handler = self._replaced.get(requeue_signal(self._trainer) or 0)
+        return callable(handler) and not is_lightnings_handler(self._trainer, handler)
 
     def requeue(self) -> None:
-        """Call the replaced handler of SLURM's signal, which saves a checkpoint; a collective."""
+        """Call the replaced handler of SLURM's signal; Lightning's saves a checkpoint, and so is a collective."""
         number = requeue_signal(self._trainer)
-        if number is not None and callable(handler := self._replaced.get(number)):
+        if number is None or not callable(handler := self._replaced.get(number)):
+            return
+        if self.has_foreign_requeue:
+            self._call_foreign(handler, number, None)
+        else:
             handler(number, None)
+
+    def _call_foreign(self, handler: Any, number: int, frame: Any) -> None:
+        """Call a handler of the program. If it raises, stop all ranks in agreement, instead of this one at once."""
+        try:
+            handler(number, frame)
+        except BaseException as error:
+            if not self._is_shared:
+                raise
+            self.postponed = self.postponed or error
+            self._take_note(Note.HANDLER_RAISED)
 
     def _set_handler(self, number: int, handler: Callable[[int, Any], None]) -> None:
         self._replaced[number] = signal.signal(number, handler)
@@ -102,7 +136,7 @@ class SignalNotes:
             mark_sigterm_received(self._trainer)
         # Handlers that users set before the training; Lightning's own would communicate.
         for handler in user_signal_handlers(self._trainer, self._replaced.get(signal.SIGTERM)):
-            handler(number, frame)
+            self._call_foreign(handler, number, frame)
 
     def _on_interrupt(self, number: int, frame: Any) -> None:
         if self.notes[Note.INTERRUPT]:  # somebody does not want to wait, or a rank hangs
