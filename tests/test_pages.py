@@ -198,9 +198,10 @@ def test_the_guide_is_found_and_shows_what_the_lab_printed(capsys):
     record = (ROOT / "docs/results/netlab_advice.json").read_text()
     lab = json.loads(record.replace(", lr_compensation: true", ""))["300 Mbit/s"]  # the default
     printed = [run["printed"][0] + "\n" for run in (lab["measured"], lab["others"][0])]
-    # The lab's record has the numbers without the verdict.
+    # The lab's record has the numbers without the verdict and the caveat.
     printed[0] = printed[0].replace("Monitor: ", "Monitor: communication slows DDP down: ")
     printed[0] = printed[0].replace(" For about", "\n  For about")
+    printed[0] = printed[0].replace(" ms (", " ms, plus validation and checkpoints (")
     # The loss is quoted from the studies, and is no measurement of the lab.
     printed[0] = re.sub(r"\(.*\)", f"(loss {loss_range('int2')} in our runs)", printed[0])
     # Nor is the comment that names the setting, which the planner adds to the line that the lab ran.

@@ -85,15 +85,11 @@ def test_a_run_with_an_untested_lightning_says_so_and_trains(tmp_path, caplog, m
     assert all(x in text for x in ("lightning 2.7.0", "patches private", "`lightning==2.6.*`"))
 
 
-@pytest.mark.parametrize("kind", [DataLoader, type("LibraryLoader", (DataLoader,), {})])
-@pytest.mark.usefixtures("verbose")
-def test_our_loader_is_recommended_only_in_place_of_a_plain_one(tmp_path, caplog, kind):
+def test_a_plain_loader_gets_no_warning(tmp_path, caplog):
     with caplog.at_level("INFO"):
         run = trainer(tmp_path, callbacks=[RandomStates()], max_epochs=1)
-        run.fit(Regression(sgd), kind(batches().dataset, 8))
-    level, text = examined(caplog)["data"]
-    assert level == "warning"
-    assert ("ResumableDataLoader" in text) == (kind is DataLoader)
+        run.fit(Regression(sgd), DataLoader(batches().dataset, 8, shuffle=True))
+    assert HEADING not in caplog.text
 
 
 @pytest.mark.usefixtures("verbose")
@@ -138,7 +134,7 @@ def test_without_a_plugin_of_the_package_nothing_is_said(tmp_path, caplog):
 
 
 def test_every_fit_is_examined(tmp_path, caplog):
-    run = trainer(tmp_path, callbacks=[RandomStates()], max_epochs=1)
+    run = trainer(tmp_path, callbacks=[TailAveraging(500)], max_epochs=1)
     with caplog.at_level("INFO"):
         for epochs in (1, 2):
             run.fit_loop.max_epochs = epochs

@@ -12,7 +12,7 @@ from lightning.pytorch.utilities import rank_zero_warn
 from lightning_sgd._lightning import position
 from lightning_sgd._lightning.fetching import Source, read_training_through, steps_read_batches
 from lightning_sgd._lightning.loops import count_epoch_as_started, reloads_loaders
-from lightning_sgd._lightning.patches import Patches, assign
+from lightning_sgd._lightning.patches import Patches, assign, require
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd.data._sample_orders import (
     Permutation,
@@ -244,6 +244,9 @@ class _Reader:
         name = "sampler" if self.loader.batch_sampler is None else "batch_sampler"
         with Patches() as patches:  # torch's iterator keeps what it finds here
             patches.replace(self.loader, name, self.order)
+            workers = require(self.loader, "_iterator")  # persistent ones may be older than `fit`
+            if getattr(workers, "_index_sampler", None) is self.order.batches:
+                patches.replace(workers, "_index_sampler", self.order)
             return start()
 
 

@@ -224,9 +224,10 @@ class RedrawnOrder(SampleOrder):
         self._last_samples: deque[tuple[int, Any]] = deque(maxlen=num_ahead + 2)
 
     def describe(self, num_done: int) -> dict[str, Any]:
-        """Return a hash of this rank's last finished sample."""
-        last = dict(self._last_samples).get(num_done // self.num_ranks)
-        return {"last_sample": _hash(last)}
+        """Return a hash of this rank's last finished sample; ``None`` if the loader failed before that one."""
+        last_samples = dict(self._last_samples)
+        count = num_done // self.num_ranks
+        return {"last_sample": _hash(last_samples[count]) if count in last_samples else None}
 
     def obstacle(self, state: State) -> str | None:
         """Reject the pass of another kind of sampler."""
@@ -250,7 +251,7 @@ class RedrawnOrder(SampleOrder):
             done = list(islice(samples, num_done))
         is_complete = num_done >= len(self.sampler) == len(done)  # the last batch may be short
         self._num_drawn = num_done
-        if is_complete or not num_done:
+        if is_complete or state["last_sample"] is None:
             return samples
         if len(done) == num_done and _hash(done[-1]) == state["last_sample"]:
             self._last_samples.append((num_done, done[-1]))

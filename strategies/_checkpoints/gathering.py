@@ -127,7 +127,7 @@ def gather_pieces(
         return [piece]
     sent = {key: value for key, value in piece.items() if key != COMMON}
     read = from_frames if spool is None else spool.read
-    pieces = kept.gather(exchange, "pieces", sent, step, read)
+    pieces = kept.gather(exchange, sent, step, read)
     if spool is not None and kept.is_open:
         kept.cleanups.callback(spool.close)
     return pieces and [piece, *pieces[1:]]

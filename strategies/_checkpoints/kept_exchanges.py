@@ -13,7 +13,6 @@ from lightning_sgd.strategies._checkpoints.leaves import Place, completed, map_l
 from lightning_sgd.strategies._comm.checkpoint_parts import Reader, gather_parts
 from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._comm.fingerprints import checksums
-from lightning_sgd.strategies._comm.objects import from_frames
 
 UNCHANGED = "lightning_sgd: as in the last save"
 
@@ -38,15 +37,15 @@ class KeptExchanges:
         self.is_open = False
         self.cleanups = ExitStack()
         self._means: dict[Hashable, _Mean] = {}
-        self._parts: dict[Hashable, list[Any]] = {}
+        self._parts: list[Any] | None = None  # of the other ranks, on rank 0
         # These outlast a release, which the ranks need not reach together.
         self._steps: dict[Hashable, int] = {}
-        self._sent: dict[Hashable, dict[Place, object]] = {}
+        self._sent: dict[Place, object] = {}
 
     def release(self) -> None:
         """Free the means and the parts."""
         self._means.clear()
-        self._parts.clear()
+        self._parts = None
         self.cleanups.close()
 
     def close(self) -> None:
@@ -83,21 +82,14 @@ class KeptExchanges:
         self._means[key] = _Mean(values, before + checksums(values))
         return values
 
-    def gather(
-        self,
-        exchange: Collectives,
-        key: Hashable,
-        part: Any,
-        step: int,
-        read: Reader = from_frames,
-    ) -> list[Any] | None:
+    def gather(self, exchange: Collectives, part: Any, step: int, read: Reader) -> list[Any] | None:
         """Do what :func:`gather_parts` does, but send no tensor that rank 0 still has."""
-        earlier = self._parts.pop(key, None)
+        earlier, self._parts = self._parts, None
         is_kept = exchange.anywhere([earlier is not None], step)[0]
         if exchange.rank:
-            sent = self._sent.get(key, {}) if is_kept else {}
-            self._sent[key] = now = _digests(part)
-            unchanged = {place for place in now if now[place] == sent.get(place)}
+            sent = self._sent if is_kept else {}
+            self._sent = _digests(part)
+            unchanged = {place for place, digest in self._sent.items() if digest == sent.get(place)}
             part = map_leaves(lambda place, x: UNCHANGED if place in unchanged else x, part)
         parts = gather_parts(exchange, part, step, read)
         if parts is None:
@@ -107,7 +99,7 @@ class KeptExchanges:
             pairs = zip(received, earlier, strict=True)
             received = [completed(new, old, UNCHANGED) for new, old in pairs]
         if self.is_open and not any(isinstance(each, Exception) for each in received):
-            self._parts[key] = received
+            self._parts = received
         return [part, *received]
 
 

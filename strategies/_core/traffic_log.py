@@ -215,12 +215,12 @@ class TrafficLog:
 
     def _cheaper_saves(self) -> str:
         """Name the remedies for checkpoints that take more bytes than the rest of the run."""
-        action = "Checkpoints caused most of this traffic. Save less often"
-        if self.pauses.gathered:
-            action += ", or keep the best model with `save_weights_only=True`"
-        if self.pauses.gathered and self.method.could_distribute_checkpoints:
-            action += ". With `save_distributed_checkpoint=True`, each rank writes its own part"
-        return f"{action}."
+        action = "Saving dominates: save less often"
+        if not self.pauses.gathered:
+            return f"{action}."
+        if not self.method.could_distribute_checkpoints:
+            return f"{action}, or the best model with `save_weights_only`."
+        return f"{action}, the best model with `save_weights_only`, or distributed checkpoints."
 
 
 def _total(num_bytes: float) -> str:

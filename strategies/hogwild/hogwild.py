@@ -6,6 +6,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any, ClassVar
 
@@ -458,7 +459,7 @@ class HogwildStrategy(EqualReplicasStrategy):
                 )
 
     def _make_findings(self) -> list[Finding]:
-        traffic = self._traffic_log.finding()
+        traffic = replace(self._traffic_log.finding(), action=None)  # no byte leaves the machine
         if (delays := self.delays) is None:
             return [traffic]
         staleness = f"Gradient staleness was {delays.mean:.3g} updates on average, {delays.largest} at most."

@@ -331,7 +331,7 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         got = Words("a call within one")
         between = "called between optimizer steps"
         expect(not replica.is_in_step, "save_checkpoint", between, got, remedy)
-        return replica.whole_state_dict(self.kept)
+        return replica.whole_state_dict()
 
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
         """Restore this rank's slices of the optimizer states, and the rest."""

@@ -13,8 +13,8 @@ from torch.optim import Optimizer
 from lightning_sgd._tensors.shards import declare_slice
 from lightning_sgd.functional.distributed.flat_buffers import same_tensors
 from lightning_sgd.functional.distributed.sharded_step import SliceTable, cut, join, slice_bounds
-from lightning_sgd.strategies._checkpoints.kept_exchanges import KeptExchanges
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
+from lightning_sgd.strategies._comm.checkpoint_parts import gather_parts
 from lightning_sgd.strategies._comm.collectives import Purpose
 from lightning_sgd.strategies._comm.objects import UnreadableError
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters
@@ -293,7 +293,7 @@ class SlicedReplica(OptimizerParameters):
             return state
         return cut_state(state, param.shape, self.exchange.rank, self.exchange.num_ranks)
 
-    def whole_state_dict(self, kept: KeptExchanges) -> StateDict:
+    def whole_state_dict(self) -> StateDict:
         """Return the optimizer's state as it is without slices, on rank 0; all ranks must call this together."""
         states = self.optimizer.state
         for param in {*self.trained, *self._sliced_states}.intersection(states):
@@ -305,7 +305,7 @@ class SlicedReplica(OptimizerParameters):
             for index, param in enumerate(listed_params(self.optimizer))
             if param in states and states[param] is self._sliced_states.get(param)
         }
-        parts = kept.gather(self.exchange, self.index, part, self.num_steps)
+        parts = gather_parts(self.exchange, part, self.num_steps)
         if parts is None:
             return {**saved, "state": {}}
         for refusal in parts:

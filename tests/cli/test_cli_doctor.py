@@ -6,6 +6,7 @@ import re
 import select
 import socket
 import sys
+from functools import partial
 from importlib.metadata import Distribution
 
 import pytest
@@ -15,6 +16,7 @@ from jsonargparse import ArgumentParser
 from lightning.pytorch import Trainer
 from packaging.requirements import Requirement
 from support import descent
+from torch.utils.data import DataLoader
 
 from lightning_sgd import ByzantineStrategy, GossipPGAStrategy, LocalSGDStrategy
 from lightning_sgd.cli import main
@@ -329,10 +331,13 @@ def test_a_skipped_dry_run_is_reported(doctor, config):
     assert "memory per rank" not in found
 
 
-def test_a_loader_that_forgets_its_position_is_a_warning(doctor, config):
-    found, code = doctor("--config", config(model="Descent", data={"class_path": "Numbers"}))
+def test_a_loader_that_forgets_its_position_is_a_warning(doctor, config, monkeypatch):
+    file = config(model="Descent", data={"class_path": "Numbers"})
+    assert doctor("--config", file, "--no-dry-run")[0]["data"][0] == "ok"
+    monkeypatch.setattr("support.descent.DataLoader", partial(DataLoader, in_order=False))
+    found, code = doctor("--config", file)
     assert found["data"][0] == "warning"
-    assert "ResumableDataLoader" in found["data"][1]
+    assert "`in_order=False`" in found["data"][1]
     assert code == 0
 
 

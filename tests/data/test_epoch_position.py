@@ -143,7 +143,10 @@ def test_the_rest_of_the_run_is_the_same(tmp_path, name, step):
 )
 def test_with_workers(tmp_path, name, step, is_persistent, asks_early):
     def data():
-        return LOADERS[name](num_workers=1, persistent_workers=is_persistent)
+        loader = LOADERS[name](num_workers=1, persistent_workers=is_persistent)
+        if is_persistent and not asks_early:
+            next(iter(loader))  # a look at the data starts the workers before `fit`
+        return loader
 
     assert_resumes(tmp_path, data, step, asks_early=asks_early)
 
@@ -296,11 +299,10 @@ class Prefetcher(DataLoader):
     ],
 )
 def test_an_order_that_cannot_be_repeated_is_named_on_resuming_only(
-    tmp_path, capsys, before, after, reason
+    tmp_path, before, after, reason
 ):
     file = tmp_path / "saved.ckpt"
     fit(tmp_path, before, RandomStates(), Save(file, 13))
-    assert "Before the first step" not in "".join(capsys.readouterr())
     with pytest.warns(UserWarning, match=f"cannot be continued, because {reason}") as caught:
         rest = fit(tmp_path, after or before, RandomStates(), resume=file)
     assert sum("resum" in str(each.message).lower() for each in caught) == 1

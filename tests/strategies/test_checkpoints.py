@@ -136,22 +136,23 @@ def test_resume_in_mid_round_and_in_flight_is_bit_exact(tmp_path, name, num_rank
 
 
 @pytest.mark.matrix
-@pytest.mark.parametrize("file", ["epoch-0", "validated-0"])
-def test_resume_between_two_epochs_is_bit_exact(make, tmp_path, file):
-    """The generators go on before the iterator of the new epoch draws the seed of its workers."""
+def test_resume_with_a_plain_shuffled_loader_is_bit_exact(make, tmp_path):
+    """Between two epochs, the generators continue before the new iterator draws the seed of its workers."""
     # Without a generator of its own, which the loader of the other tests has.
     images, labels = torch.linspace(-1, 1, 64 * 64).sin().reshape(64, 64), torch.arange(64) % 10
     samples = TensorDataset(images, labels)
     data, val = DataLoader(samples, batch_size=8, shuffle=True), DataLoader(samples, batch_size=8)
-    settings = {"max_epochs": 2, "max_steps": -1, "data": data, "val": val, "only": [file]}
-    through = fit(make, tmp_path / "through", 2, **settings)
-    torch.manual_seed(1)
-    end = tmp_path / "through" / f"{file}.ckpt"
-    resumed = fit(make, tmp_path / "resumed", 2, resume=end, **settings)
-    for ours, expected in zip(resumed.ranks, through.ranks, strict=True):
-        assert len(ours["trace"]) == 4
-        assert all(map(torch.equal, ours["trace"], expected["trace"][4:]))
-        assert_equal(ours["final"], expected["final"], "the end")
+    settings = {"max_epochs": 2, "max_steps": -1, "data": data, "val": val}
+    steps = {"epoch-0": 4, "validated-0": 4, 5: 5}
+    through = fit(make, tmp_path / "through", 2, only=steps, **settings)
+    for name, step in steps.items():
+        torch.manual_seed(1)
+        file = tmp_path / "through" / f"{name}.ckpt"
+        resumed = fit(make, tmp_path / f"from-{name}", 2, resume=file, only=(), **settings)
+        for ours, expected in zip(resumed.ranks, through.ranks, strict=True):
+            assert len(ours["trace"]) == 8 - step
+            assert all(map(torch.equal, ours["trace"], expected["trace"][step:]))
+            assert_equal(ours["final"], expected["final"], "the end")
 
 
 @pytest.mark.compatible("exact resume, two optimizers")

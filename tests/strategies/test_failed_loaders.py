@@ -159,8 +159,8 @@ def a_plain_loader_catches_up_into_the_next_epoch(run):
     run.clips.length = 4
     seen, _ = run.stop((6, 2), DataLoader(run.clips))
     assert seen == [[0, 1, 2, 3, 0, 1], [0, 1, 0, 0, 0, 0]][run.rank]
-    assert "repeats the epoch's first batches" in run.message
-    assert run.fit(Model(), [DataLoader(run.clips)]) == [0, 1]
+    assert "skips as many batches of that epoch" in run.message
+    assert run.fit(Model(), [DataLoader(run.clips)]) == [2, 3]
 
 
 def a_stream_ends_where_that_of_the_other_rank_does(run):

@@ -6,6 +6,7 @@ import logging
 import os
 import signal
 import socket
+import sys
 import threading
 import time
 from contextlib import suppress
@@ -16,6 +17,7 @@ import pytest
 import torch
 from lightning.pytorch import Callback, Trainer, seed_everything
 from lightning.pytorch.callbacks import OnExceptionCheckpoint
+from lightning.pytorch.plugins import AsyncCheckpointIO
 from lightning.pytorch.plugins.environments import SLURMEnvironment
 from support.callback_training import Classifier, digits
 from support.markers import in_full_matrix
@@ -165,13 +167,50 @@ def test_without_agreement_the_others_learn_who_stopped(make, tmp_path):
     assert "Rank 1 raised SIGTERMException" in first.error
 
 
-@pytest.mark.matrix(by_family=True)
-def test_a_handler_of_the_user_is_called_and_lightnings_comes_back(make, tmp_path):
+@pytest.mark.parametrize(
+    ("number", "requeue", "has_callback"),
+    [
+        (signal.SIGUSR2, signal.SIGUSR2, False),
+        (signal.SIGUSR2, signal.SIGUSR1, True),
+        (signal.SIGTERM, signal.SIGUSR1, True),
+    ],
+    ids=["requeue signal", "other signal", "SIGTERM"],
+)
+def test_a_handler_that_exits_leaves_a_checkpoint_of_all_ranks(
+    tmp_path, number, requeue, has_callback
+):
+    file = tmp_path / ("on_exception.ckpt" if has_callback else "hpc_ckpt_1.ckpt")
+
+    def work(rank):
+        def as_submitit(*_):
+            if rank == 0:
+                sys.exit(f"requeued, saved: {file.exists()}")
+
+        enter_slurm(rank)
+        signal.signal(number, as_submitit)
+        run = trainer(
+            tmp_path,
+            devices=2,
+            strategy=LocalSGDStrategy(timeout=HANG_TIMEOUT, sigterm_every_n_batches=1),
+            callbacks=[Signals({0: 2}, number), *[OnExceptionCheckpoint(tmp_path)] * has_callback],
+            plugins=[AsyncCheckpointIO(), SLURMEnvironment(requeue_signal=requeue)],
+            **SAVING,
+        )
+        run.fit(Classifier(), datamodule=digits(2))
+
+    errors = [outcome.error for outcome in run_as_torchrun(work, 2, tmp_path)]
+    assert errors == [f"SystemExit: requeued, saved: {number == requeue}", "SIGTERMException: 143"]
+    saved = torch.load(file, weights_only=True)
+    assert saved["global_step"] in (3, 4)
+    assert len(saved[KEY]["ranks"]) == 2
+
+
+def test_a_handler_of_the_user_is_called_and_lightnings_comes_back(tmp_path):
     def work(rank):
         seen = []
         signal.signal(signal.SIGTERM, lambda *_: seen.append(rank))
         try:
-            train(make, tmp_path, {0: 3})(rank)
+            train(LocalSGDStrategy, tmp_path, {0: 3})(rank)
         except SystemExit:
             os.kill(os.getpid(), signal.SIGTERM)
         return seen

@@ -225,8 +225,10 @@ def loaders(job):
             settings["multiprocessing_context"] = "fork"
     kind = Decoded if job.workers == "decoders" else TensorDataset
     training = kind(x[: 8 * BATCHES], y[: 8 * BATCHES])
+    is_plain = job.workers in ("persistent", "none")
+    loader = DataLoader if is_plain else lightning_sgd.ResumableDataLoader
     return (
-        lightning_sgd.ResumableDataLoader(training, 4, shuffle=True, **settings),
+        loader(training, 4, shuffle=True, **settings),
         DataLoader(TensorDataset(x, y), 4, **settings),
     )
 
