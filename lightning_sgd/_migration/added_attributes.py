@@ -66,7 +66,9 @@ from lightning_sgd.strategies._averaging.parameter_averaging import (
     longest_period,
 )
 from lightning_sgd.strategies._averaging.rounds import Round, Rounds, RoundSettings
+from lightning_sgd.strategies._checkpoints.kept_exchanges import KeptExchanges
 from lightning_sgd.strategies._checkpoints.saved_weights import SavedWeights
+from lightning_sgd.strategies._core.common_model import CommonModel
 from lightning_sgd.strategies._core.evaluation import Evaluation
 from lightning_sgd.strategies._core.payload import Payload
 from lightning_sgd.strategies._core.rank_checkpoints import RankCheckpoints
@@ -238,6 +240,7 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "_longest_period": _longest_period,
         "_resumed_from": None,
     },
+    CommonModel: {"kept": lambda _: KeptExchanges()},
     Evaluation: {"_validation": None, "counts": lambda _: PauseTraffic()},
     FollowedBuffers: {"by_kind": False},
     GossipPGAStrategy: {"lr_compensation": False},

@@ -18,6 +18,7 @@ from lightning_sgd.data._sample_orders import (
     Permutation,
     SampleOrder,
     State,
+    batches_name,
     describe_repeats,
     order_of,
     saves_position,
@@ -71,13 +72,14 @@ class EpochPosition:
 
     def fetches_as_before(self) -> bool:
         """Tell whether the first fetch of a resumed run draws just the random numbers that the original one drew."""
-        assert self._trainer is not None
+        if self._trainer is None:
+            return False
         continued = [each for each in self._readers.values() if each.interrupted is not None]
         return len(continued) == len(position.training_loaders(self._trainer))
 
     def _read(self, trainer: Trainer, source: Source, start: Start) -> Iterator[Any]:
         reader = self._readers.pop(source.place, None)
-        if reader is None or reader.loader is not source.loader:
+        if reader is None or not reader.reads(source.loader):
             order = order_of(source.loader, position.num_data_ranks(trainer))
             if order is None or _why_not_counted(trainer):
                 return start()
@@ -156,6 +158,10 @@ class _Reader:
     @property
     def _num_counted(self) -> int:
         return position.num_batches_done(self.trainer) * self.order.samples_per_batch
+
+    def reads(self, loader: Any) -> bool:
+        """Tell whether this is still the loader, with the same sampler."""
+        return loader is self.loader and getattr(loader, batches_name(loader)) is self.order.batches
 
     def state(self) -> State:
         """Return the position, and whether the loader has made its iterator, which draws a random number."""
@@ -241,9 +247,8 @@ class _Reader:
         return self._start(start)
 
     def _start(self, start: Start) -> Iterator[Any]:
-        name = "sampler" if self.loader.batch_sampler is None else "batch_sampler"
         with Patches() as patches:  # torch's iterator keeps what it finds here
-            patches.replace(self.loader, name, self.order)
+            patches.replace(self.loader, batches_name(self.loader), self.order)
             workers = require(self.loader, "_iterator")  # persistent ones may be older than `fit`
             if getattr(workers, "_index_sampler", None) is self.order.batches:
                 patches.replace(workers, "_index_sampler", self.order)

@@ -46,18 +46,25 @@ class SampleOrder(ABC):
 
     Attributes:
         interrupted: The saved state from which the next pass continues, if any.
-        samples_per_batch: Summed over the ranks.
     """
 
     def __init__(self, loader: DataLoader[Any], num_ranks: int) -> None:
-        self.batches: Any = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
+        self.batches = getattr(loader, batches_name(loader))
         self.is_batched = type(loader.batch_sampler) is BatchSampler
         self.sampler: Any = self.batches.sampler if self.is_batched else self.batches
-        self.batch_size: int = self.batches.batch_size if self.is_batched else 1
         self.num_ranks = num_ranks
-        self.samples_per_batch = num_ranks * self.batch_size
         self.interrupted: State | None = None
         self._random_states: dict[str, Any] = {}  # from which the sampler began to draw
+
+    @property
+    def batch_size(self) -> int:
+        """Of this rank; user code may change it between epochs."""
+        return int(self.batches.batch_size) if self.is_batched else 1
+
+    @property
+    def samples_per_batch(self) -> int:
+        """Summed over the ranks."""
+        return self.num_ranks * self.batch_size
 
     @abstractmethod
     def describe(self, num_done: int) -> dict[str, Any]:
@@ -277,6 +284,11 @@ def order_of(loader: object, num_ranks: int) -> SampleOrder | None:
     if type(batches) is BatchSampler and _is_permutation(batches.sampler, num_ranks):
         return Permutation(loader, num_ranks)
     return None if is_ours else RedrawnOrder(loader, num_ranks)
+
+
+def batches_name(loader: DataLoader[Any]) -> str:
+    """Name the attribute from which torch's iterators read the indices of each batch."""
+    return "sampler" if loader.batch_sampler is None else "batch_sampler"
 
 
 def saves_position(loader: object) -> bool:

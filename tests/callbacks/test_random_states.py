@@ -124,6 +124,16 @@ def test_another_number_of_ranks_continues_with_the_rest_of_the_epoch(tmp_path):
     assert torch.equal(torch.cat(seen), dataset.tensors[0][left])
 
 
+def test_a_strategy_continues_the_epoch_of_the_callback(tmp_path):
+    def plain():
+        return DataLoader(batches().dataset, batch_size=4, shuffle=True)
+
+    (whole,), _ = runs(tmp_path, RandomStates(), step=5, loader=plain)
+    run = trainer(tmp_path, callbacks=[RandomStates()], strategy=LocalSGDStrategy(), max_epochs=1)
+    run.fit(module := Draws(tmp_path / "ours"), plain(), ckpt_path=tmp_path / "saved.ckpt")
+    assert module.seen == whole[:9]
+
+
 def test_a_test_in_between_leaves_the_generators_alone(tmp_path):
     class Tested(Draws):
         def test_step(self, batch, batch_idx):

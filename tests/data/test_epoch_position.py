@@ -178,6 +178,22 @@ def test_a_shorter_loader_is_cycled_from_where_it_was(tmp_path, step):
     assert_resumes(tmp_path, data, step)
 
 
+def test_a_batch_sampler_that_is_changed_between_epochs_is_followed(tmp_path):
+    class Changes(Callback):
+        def on_train_epoch_end(self, trainer, _):
+            loader = trainer.train_dataloader
+            if trainer.current_epoch == 0:
+                vars(loader)["batch_sampler"] = BatchSampler(loader.sampler, 8, drop_last=False)
+            else:
+                loader.batch_sampler.batch_size = 10
+
+    file = tmp_path / "saved.ckpt"
+    whole = fit(tmp_path, shuffled, Changes(), RandomStates(), Save(file, 16))
+    assert whole.steps == fit(tmp_path, shuffled, Changes()).steps
+    rest = fit(tmp_path, shuffled, RandomStates(), resume=file)
+    assert rest.samples(epoch=2) == whole.samples(epoch=2)[10:]
+
+
 class Noisy:
     def __len__(self):
         return N

@@ -165,7 +165,6 @@ def test_continues_as_if_it_had_trained_from_the_start(job, case):
     assert late["metrics"]["val/loss"] == plain["metrics"]["val/loss"]
 
 
-@pytest.mark.filterwarnings("ignore:You're resuming from a checkpoint that ended before")
 @pytest.mark.parametrize(
     "saved", [{"every_n_train_steps": 3}, {"every_n_epochs": 1}], ids=["step", "epoch"]
 )
@@ -197,7 +196,7 @@ class Stateful(Endless):
         self.position = state["position"]
 
 
-@pytest.mark.filterwarnings("ignore:You're resuming from a checkpoint that ended before")
+@pytest.mark.filterwarnings("ignore:The interrupted epoch cannot be continued, because Endless")
 @pytest.mark.parametrize(
     ("loader", "limit", "saved_at"),
     [
