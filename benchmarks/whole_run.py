@@ -21,7 +21,7 @@ from benchmarks._shared import argument_parser, command, markdown, publish, sile
 from benchmarks.netlab.counters import read
 
 BATCH_SIZE, NUM_EPOCHS = 4, 3
-STRATEGIES = "local_sgd", "local_sgd_int2", "overlap_local_sgd_int2", "gossip_pga"
+STRATEGIES = "local_sgd", "local_sgd_int2", "overlap_local_sgd_int2"
 SAVES = "none", "last", "best and last"
 
 
@@ -74,7 +74,7 @@ def count(strategy: str, saves: str, width: int, num_ranks: int, num_steps: int)
 def main() -> None:
     """Print the table."""
     parser = argument_parser(__doc__, output="FILE", quick="--width 16 --num-ranks 2 --steps 8")
-    parser.add_argument("--width", type=int, default=384)
+    parser.add_argument("--width", type=int, default=256)
     parser.add_argument("--num-ranks", type=int, default=4)
     parser.add_argument("--steps", type=int, nargs="+", default=[200, 203], help="per epoch")
     parser.add_argument("--strategies", nargs="+", default=STRATEGIES)

@@ -18,7 +18,7 @@ from lightning_sgd.data._sample_orders import (
     Permutation,
     SampleOrder,
     State,
-    batches_name,
+    batches_of,
     describe_repeats,
     order_of,
     saves_position,
@@ -161,7 +161,7 @@ class _Reader:
 
     def reads(self, loader: Any) -> bool:
         """Tell whether this is still the loader, with the same sampler."""
-        return loader is self.loader and getattr(loader, batches_name(loader)) is self.order.batches
+        return loader is self.loader and batches_of(loader) is self.order.batches
 
     def state(self) -> State:
         """Return the position, and whether the loader has made its iterator, which draws a random number."""
@@ -248,7 +248,10 @@ class _Reader:
 
     def _start(self, start: Start) -> Iterator[Any]:
         with Patches() as patches:  # torch's iterator keeps what it finds here
-            patches.replace(self.loader, batches_name(self.loader), self.order)
+            if self.loader.batch_sampler is None:
+                patches.replace(self.loader, "sampler", self.order)
+            else:
+                patches.replace(self.loader, "batch_sampler", self.order)
             workers = require(self.loader, "_iterator")  # persistent ones may be older than `fit`
             if getattr(workers, "_index_sampler", None) is self.order.batches:
                 patches.replace(workers, "_index_sampler", self.order)

@@ -49,7 +49,7 @@ class SampleOrder(ABC):
     """
 
     def __init__(self, loader: DataLoader[Any], num_ranks: int) -> None:
-        self.batches = getattr(loader, batches_name(loader))
+        self.batches = batches_of(loader)
         self.is_batched = type(loader.batch_sampler) is BatchSampler
         self.sampler: Any = self.batches.sampler if self.is_batched else self.batches
         self.num_ranks = num_ranks
@@ -286,9 +286,9 @@ def order_of(loader: object, num_ranks: int) -> SampleOrder | None:
     return None if is_ours else RedrawnOrder(loader, num_ranks)
 
 
-def batches_name(loader: DataLoader[Any]) -> str:
-    """Name the attribute from which torch's iterators read the indices of each batch."""
-    return "sampler" if loader.batch_sampler is None else "batch_sampler"
+def batches_of(loader: DataLoader[Any]) -> Any:
+    """Return the sampler from which torch's iterators read the indices of each batch."""
+    return loader.sampler if loader.batch_sampler is None else loader.batch_sampler
 
 
 def saves_position(loader: object) -> bool:

@@ -124,7 +124,7 @@ def test_momenta_begin_anew_on_another_number_of_ranks_but_centres_go_on(tmp_pat
 
     silent = Silent(
         "The checkpoint was saved on 4 ranks, but this run has 3: every rank starts from the shared",
-        "You're resuming from a checkpoint that ended before the epoch ended",
+        "The interrupted epoch cannot be continued, because InTurns gives another order",
         "1 of 3 workers may be faulty",
     )
     strategy = byzantine("cclip", 1, worker_momentum=0.9)

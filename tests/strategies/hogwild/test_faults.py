@@ -160,6 +160,8 @@ def test_all_stop_after_the_same_step_and_can_go_on(tmp_path, memory, number, ra
     file = tmp_path / "on_exception.ckpt"
     saved = torch.load(file, weights_only=True)
     loops = [part["loops"]["fit_loop"] for part in saved[KEY]["ranks"]]
+    for loop in loops:  # each rank has read its own samples
+        del loop["state_dict"]["lightning_sgd_positions"][0]["last_sample"]
     assert loops[0] == loops[1]
     assert 40 < saved["global_step"] < 100
 
