@@ -56,11 +56,13 @@ def read_through(trainer: Trainer, patches: Patches, reader: Reader) -> None:
 def _replaced(loop: object, reader: Reader, *, is_training: bool) -> Iterator[None]:
     combined = require(loop, "_combined_loader")
     with Patches() as own:  # the iterator that is made meanwhile keeps the list
-        own.replace(combined, "_flattened", _proxies(combined.flattened, reader, is_training))
+        own.replace(
+            combined, "_flattened", _proxies(combined.flattened, reader, is_training=is_training)
+        )
         yield
 
 
-def _proxies(loaders: Iterable[Any], reader: Reader, is_training: bool) -> list[_Proxy]:
+def _proxies(loaders: Iterable[Any], reader: Reader, *, is_training: bool) -> list[_Proxy]:
     return [
         _Proxy(loader, Source(unwrapped(loader), is_training, place), reader)
         for place, loader in enumerate(loaders)

@@ -81,7 +81,7 @@ class PendingRandomStates:
     """Random states of a checkpoint, restored at the right moment after loading.
 
     Creating a dataloader iterator draws a seed for its workers. For a mid-epoch checkpoint, the original run had
-    already drawn that seed, so the states are restored afterwards, at the first batch. For a checkpoint between epochs,
+    already drawn that seed, so the states are restored afterwards, by the first batch. For a checkpoint between epochs,
     they are restored before the iterator is created, and for one at the start of an epoch, before its first batch is
     fetched. A validation that was interrupted starts from them, and passes its own on.
 

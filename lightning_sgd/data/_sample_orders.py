@@ -254,7 +254,7 @@ class RedrawnOrder(SampleOrder):
     def _samples_left(self, state: State) -> Iterator[Any]:
         num_done = state["num_done"] // self.num_ranks
         with self._drawing_again():
-            samples = iter(self.sampler)
+            samples: Iterator[Any] = iter(self.sampler)
             done = list(islice(samples, num_done))
         is_complete = num_done >= len(self.sampler) == len(done)  # the last batch may be short
         self._num_drawn = num_done

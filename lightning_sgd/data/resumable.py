@@ -41,9 +41,12 @@ class ResumableDataLoader(DataLoader[T_co]):
     on ``seed`` and the epoch. A custom sampler must implement ``set_epoch``, like
     ``torch.utils.data.DistributedSampler``. All ranks are at the same position, so one rank's state is enough.
 
-    Lightning imposes two limitations. A checkpoint written during a batch, for example on an exception, counts that
-    batch as done; save after the batch instead. With ``max_steps``, resuming from an ``on_train_epoch_end`` checkpoint
-    counts that epoch twice; save at a step instead.
+    This package's strategies and :class:`~lightning_sgd.RandomStates` do the same for any ``DataLoader``, and also
+    follow a change of the batch size or the number of ranks.
+
+    Lightning imposes two limitations. A checkpoint written during a batch, for example on an
+    exception, counts that batch as done; save after the batch instead. With ``max_steps``, resuming from an
+    ``on_train_epoch_end`` checkpoint counts that epoch twice; save at a step instead.
 
     Args:
         dataset: A map-style dataset.

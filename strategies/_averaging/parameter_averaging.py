@@ -730,7 +730,6 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         """Combine the tensors of a state dictionary over the ranks."""
         copied = {} if self.common_model is None else self.common_model.copied_buffers()
         step = self.num_replica_steps
-        # Sorted: ModelPruning orders its entries by a set of strings, and so differently in each process.
         names = sorted(name for name, x in state.items() if isinstance(x, Tensor))
 
         def combine() -> list[Tensor]:

@@ -44,22 +44,26 @@ class PauseTraffic:
     @contextmanager
     def validating(self, exchange: Collectives | None) -> Iterator[None]:
         """Count a block as validation."""
-        before = _bytes_of(exchange)[0] - self.checkpoints
+        before = _sent(exchange) - self.checkpoints
         yield
-        self.validation += _bytes_of(exchange)[0] - self.checkpoints - before
+        self.validation += _sent(exchange) - self.checkpoints - before
 
     @contextmanager
     def saving(self, exchange: Collectives | None) -> Iterator[None]:
         """Count a block as part of a checkpoint."""
-        sent_before, gathered_before = _bytes_of(exchange)
+        sent = _sent(exchange)
+        gathered = _gathered(exchange)
         yield
-        sent, gathered = _bytes_of(exchange)
-        self.checkpoints += sent - sent_before
-        self.gathered += gathered - gathered_before
+        self.checkpoints += _sent(exchange) - sent
+        self.gathered += _gathered(exchange) - gathered
 
 
-def _bytes_of(exchange: Collectives | None) -> tuple[float, float]:
-    return (0, 0) if exchange is None else (exchange.traffic.num_bytes, exchange.gathered_bytes)
+def _sent(exchange: Collectives | None) -> float:
+    return 0 if exchange is None else exchange.traffic.num_bytes
+
+
+def _gathered(exchange: Collectives | None) -> float:
+    return 0 if exchange is None else exchange.gathered_bytes
 
 
 class TrafficLog:
@@ -184,7 +188,8 @@ class TrafficLog:
         where = "" if self.size == 1 else " to other replicas"
         if not self.is_sharded:
             gradients /= self.size
-        pauses, sent = self.pauses, traffic.num_bytes
+        pauses = self.pauses
+        sent = traffic.num_bytes
         training = sent - pauses.validation - pauses.checkpoints
         saving = pauses.checkpoints + pauses.gathered
         moved = f"{_total(sent)} sent"
