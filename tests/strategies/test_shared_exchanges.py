@@ -130,7 +130,7 @@ class EditsBetweenSaves(Callback):
 
 
 def test_what_changes_between_two_saves_is_saved_and_nothing_is_held_longer(tmp_path):
-    traffic(tmp_path, EditsBetweenSaves(tmp_path), ModelCheckpoint(save_top_k=0))
+    traffic(tmp_path, EditsBetweenSaves(tmp_path), ModelCheckpoint(every_n_train_steps=2))
     first, weight, state = (content(tmp_path / f"{x}.ckpt") for x in ("first", "weight", "state"))
     edit = torch.zeros(WIDTH, WIDTH)
     edit[0, 1] = 2**-6
