@@ -221,10 +221,10 @@ class SharedStop:
             if notes[Note.TERMINATE]:
                 mark_sigterm_received(self.trainer)
                 self._announce_stop("A rank received SIGTERM", notes)
-                raise self._exit()
+                raise self._stop_exception()
             if notes[Note.HANDLER_RAISED]:
                 self._announce_stop("A signal handler has ended the run", notes)
-                raise self._exit()
+                raise self._stop_exception()
             if notes[Note.INTERRUPT]:
                 self._announce_stop("Ctrl-C", notes)
                 raise KeyboardInterrupt
@@ -247,7 +247,7 @@ class SharedStop:
         self._signals.requeue()
         return self._meet()
 
-    def _exit(self) -> BaseException:
+    def _stop_exception(self) -> BaseException:
         """Return what ends this rank. One that was forked or spawned saves only after Lightning's own exception."""
         postponed = self._signals.postponed
         if postponed is None or isinstance(self.trainer.strategy.launcher, ProgressLauncher):

@@ -168,6 +168,7 @@ def test_all_stop_after_the_same_step_and_can_go_on(tmp_path, memory, number, ra
     def go_on(rank_):
         strategy = HogwildStrategy(timeout=HANG_TIMEOUT)
         settings = {"max_epochs": -1, "max_steps": saved["global_step"] + 5}
+        settings["use_distributed_sampler"] = False
         quiet = trainer(tmp_path, devices=2, strategy=strategy, **settings)
         module = Failing(raises, rank=None)
         quiet.fit(module, loader(2), ckpt_path=file)
