@@ -46,6 +46,10 @@ class EpochPosition:
         self._saved: list[State | None] | None = None  # until the loop continues from them
         self._final: list[State | None] = []  # for a checkpoint after `fit`
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out the run: a module's hyperparameters may hold the callback, and go into each checkpoint."""
+        return vars(EpochPosition())
+
     def attach(self, trainer: Trainer) -> None:
         """Follow a run, before it loads its checkpoint or its data."""
         self.detach()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import random
 
 import numpy as np
@@ -10,6 +11,7 @@ import torch
 from lightning.pytorch import Callback, seed_everything
 from lightning.pytorch.callbacks import LambdaCallback
 from lightning.pytorch.strategies import DDPStrategy
+from support.strategy_training import sgd
 from support.training import Regression, batches, trainer
 from support.waiting import HANG_TIMEOUT
 from torch.utils.data import DataLoader, DistributedSampler
@@ -132,6 +134,14 @@ def test_a_strategy_continues_the_epoch_of_the_callback(tmp_path):
     run = trainer(tmp_path, callbacks=[RandomStates()], strategy=LocalSGDStrategy(), max_epochs=1)
     run.fit(module := Draws(tmp_path / "ours"), plain(), ckpt_path=tmp_path / "saved.ckpt")
     assert module.seen == whole[:9]
+
+
+def test_it_can_be_pickled_during_training(tmp_path):
+    callback, copies = RandomStates(), []
+    copying = LambdaCallback(on_train_batch_end=lambda *_: copies.append(pickle.dumps(callback)))
+    trainer(tmp_path, callbacks=[callback, copying], max_steps=1).fit(Regression(sgd), batches())
+    whole, rest = runs(tmp_path, pickle.loads(copies[0]), step=5)
+    assert rest == whole
 
 
 def test_a_test_in_between_leaves_the_generators_alone(tmp_path):
