@@ -6,7 +6,7 @@ import zlib
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import chain, islice
 from typing import Any, TypeAlias, TypeVar
@@ -104,7 +104,7 @@ class SampleOrder(ABC):
             return self._rest()
         self.begin_pass()
         # Not in the generator: a sampler may draw random numbers in `iter`, before torch seeds the workers.
-        return self._whole(self._noting_draws(partial(iter, self.batches)))
+        return self._whole(self._noting_draws(partial(_iterate_once, self.batches)))
 
     def begin_pass(self) -> None:
         """Forget the previous pass."""
@@ -254,9 +254,9 @@ class RedrawnOrder(SampleOrder):
     def _samples_left(self, state: State) -> Iterator[Any]:
         num_done = state["num_done"] // self.num_ranks
         with self._drawing_again():
-            samples: Iterator[Any] = iter(self.sampler)
+            samples = _iterate_once(self.sampler)
             done = list(islice(samples, num_done))
-        is_complete = num_done >= len(self.sampler) == len(done)  # the last batch may be short
+        is_complete = len(done) == len(self.sampler)
         self._num_drawn = num_done
         if is_complete or state["last_sample"] is None:
             return samples
@@ -328,6 +328,18 @@ def _is_permutation(sampler: Any, num_ranks: int) -> bool:
         takes_all = not sampler.replacement and len(sampler) == len(sampler.data_source)
         return num_ranks == 1 and takes_all and sampler.generator is None
     return num_ranks == 1 and type(sampler) in (SequentialSampler, RepeatableSampler)
+
+
+def _iterate_once(sampler: Any) -> Iterator[Any]:
+    """Call ``iter`` now, and never again: a sampler that is its own iterator would start over."""
+    iterator = iter(sampler)
+
+    def advance() -> Iterator[Any]:
+        with suppress(StopIteration):
+            while True:
+                yield next(iterator)
+
+    return advance()
 
 
 def _hash(sample: object) -> int:

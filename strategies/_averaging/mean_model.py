@@ -285,7 +285,7 @@ class MeanModel(CommonModel):
         self.identical = _without(compared, differing)
         varying = {*differing, *self._varying_buffers}
         if tensors := [x for x in unique([*self._parameters, *self._buffers]) if x in varying]:
-            self._back_up(tensors)
+            self._back_up(tensors)  # now, because they are combined in place
             combine = partial(self._combine_rest, tensors, differing)
             common = self.kept.mean(self.exchange, "rest", self._step, tensors, combine)
             self._back_up(tensors, common)

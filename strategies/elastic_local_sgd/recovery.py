@@ -340,7 +340,7 @@ class DataPosition:
     def before_jump(self, state: dict[str, int] | None) -> None:
         """Note where the loader is, and the peer's :meth:`state_dict`."""
         trainer, self._state = self.trainer, state
-        # A resumed loop counts batches that a loader without a state has never delivered.
+        # A resumed loop counts batches that a loader without a state may not have delivered.
         if self._is_first and trainer.ckpt_path and not all(map(saves_position, self._loaders)):
             self._origin = (-1, 0)
         self._origin = self._origin or (trainer.current_epoch, position.num_batches_read(trainer))

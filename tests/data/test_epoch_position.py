@@ -97,6 +97,17 @@ class Buckets:
         return iter(batches)
 
 
+class OwnIterator(Buckets):
+    """Is its own iterator, so every call of `iter` shuffles and starts over."""
+
+    def __iter__(self):
+        self.left = super().__iter__()
+        return self
+
+    def __next__(self):
+        return next(self.left)
+
+
 class Subclass(DistributedSampler):
     pass
 
@@ -118,6 +129,7 @@ LOADERS = {
     "weighted": lambda **kw: DataLoader(ALL, 4, sampler=WeightedRandomSampler(ALL, N), **kw),
     "subset": lambda **kw: DataLoader(ALL, 4, sampler=SubsetRandomSampler(ALL[1:]), **kw),
     "buckets": lambda **kw: DataLoader(ALL, batch_sampler=Buckets(), **kw),
+    "own iterator": lambda **kw: DataLoader(ALL, batch_sampler=OwnIterator(), **kw),
     "whole batches": lambda **kw: DataLoader(
         torch.arange(N), None, sampler=BatchSampler(RandomSampler(ALL), 4, False), **kw
     ),
