@@ -12,7 +12,12 @@ import torch
 ROOT = Path(__file__).parents[1]
 QUICK_START = (ROOT / "README.md").read_text(encoding="utf-8").partition("## Quick start")[2]
 CONFIG = "examples/demo.yaml"
-FINDINGS = "(Gaussian: 2, Cauchy: 1)", "warning: some labels may be wrong", "MB with DDP"
+FINDINGS = (
+    "(Gaussian: 2, Cauchy: 1)",
+    "warning: some labels may be wrong",
+    "MB received (12.3 MB with DDP)",
+    "Saving dominates",
+)
 """A part of each finding in the README that depends neither on rounding nor on the time budget."""
 
 # Only the config imports lightning_sgd.
@@ -38,7 +43,9 @@ def run(*command: str) -> None:
         command, capture_output=True, encoding="utf-8", check=False
     )
     output = done.stdout + done.stderr
-    missing = [each for each in FINDINGS if each not in output or each not in find_block("text")]
+    # Where a line wraps depends on the digits of the measured times.
+    unwrapped = " ".join(output.split())
+    missing = [each for each in FINDINGS if each not in unwrapped or each not in find_block("text")]
     if done.returncode or missing:
         sys.exit(f"FAILED: {shlex.join(command)}\n{output}\nMissing findings: {missing}")
     sys.stdout.write(f"ok: {shlex.join(command)}\n")
