@@ -8,7 +8,6 @@ import hashlib
 import os
 from functools import cache
 from pathlib import Path
-from pydoc_data.topics import topics
 from typing import Any
 
 import torch
@@ -17,6 +16,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Subset, TensorDataset
 from transformers import AutoModel, AutoTokenizer
 
+from lightning_sgd.study.data import read_reference
 from lightning_sgd.study.models import Classifier
 
 NAME = "distilbert/distilgpt2"
@@ -37,10 +37,8 @@ def pretrained() -> Any:
 @cache
 def sequences() -> Tensor:
     """Return the text in non-overlapping rows of ``LENGTH + 1`` tokens."""
-    # Topics repeat each other's paragraphs, which would leak into the test set.
-    paragraphs = (
-        " ".join(x.split()) for name in sorted(topics) for x in topics[name].split("\n\n")
-    )
+    # Some paragraphs differ only in their white space, and would leak into the test set.
+    paragraphs = (" ".join(x.split()) for x in read_reference().decode().split("\n\n"))
     text = "\n\n".join(dict.fromkeys(paragraphs))
     tokens = AutoTokenizer.from_pretrained(NAME)(text, verbose=False).input_ids
     return torch.tensor(tokens).unfold(0, LENGTH + 1, LENGTH + 1)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import math
 from collections.abc import Iterator
 from pathlib import Path
@@ -23,6 +24,7 @@ from lightning_sgd.study.idx import DEBIAN_FOLDER, read_split
 
 NUM_FOLDS = 20
 """One of this many text samples validates, and another tests."""
+REFERENCE = Path(__file__).with_name("workloads") / "python_reference.txt.gz"
 
 
 @check_arguments
@@ -145,7 +147,7 @@ class TextDataModule(ResumableDataModule):
     order of the others.
 
     Args:
-        path: A text file, read as bytes. By default, the language reference that ships with Python.
+        path: A text file, read as bytes. By default, the language reference of Python 3.11.7.
         batch_size: Training samples per batch and rank.
         length: Bytes per sample.
     """
@@ -185,13 +187,17 @@ class TextDataModule(ResumableDataModule):
         return DataLoader(self.test_set, 64, generator=torch.Generator())
 
 
+def read_reference() -> bytes:
+    """Return the language reference of Python 3.11.7, without repeated paragraphs, which would leak into a test set.
+
+    The package has its own copy, because the text in ``pydoc_data`` changes with every release of Python.
+    """
+    return gzip.decompress(REFERENCE.read_bytes())
+
+
 def _read_text(path: str | None) -> bytes:
     if path is None:
-        from pydoc_data.topics import topics
-
-        # Topics repeat each other's paragraphs, which would leak into the test set.
-        paragraphs = (part for name in sorted(topics) for part in topics[name].split("\n\n"))
-        return "\n\n".join(dict.fromkeys(paragraphs)).encode()
+        return read_reference()
     try:
         return Path(path).expanduser().read_bytes()
     except OSError as error:
