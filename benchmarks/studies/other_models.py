@@ -100,9 +100,15 @@ class _Synthetic(LightningDataModule):
     """The same data for every seed. Lightning distributes the samples, and the seed decides their order."""
 
     def __init__(
-        self, inputs: Tensor, clean: Tensor, num_held_out: int, generator: torch.Generator
+        self,
+        inputs: Tensor,
+        clean: Tensor,
+        num_held_out: int,
+        generator: torch.Generator,
+        batch_size: int = 64,
     ) -> None:
         super().__init__()
+        self.batch_size = batch_size
         targets = clean + NOISE * torch.randn(clean.shape, generator=generator)
         ends = num_held_out, 2 * num_held_out
         self.val_set, self.test_set, self.train_set = map(
@@ -110,7 +116,9 @@ class _Synthetic(LightningDataModule):
         )
 
     def train_dataloader(self) -> DataLoader[Any]:
-        return DataLoader(self.train_set, 64, shuffle=True, drop_last=True, collate_fn=tuple)
+        return DataLoader(
+            self.train_set, self.batch_size, shuffle=True, drop_last=True, collate_fn=tuple
+        )
 
     def val_dataloader(self) -> DataLoader[Any]:
         return DataLoader(self.val_set, 1250, collate_fn=tuple)
@@ -122,13 +130,13 @@ class _Synthetic(LightningDataModule):
 class Ratings(_Synthetic):
     """Noisy entries of a matrix of rank 4, whose users and items occur with Zipf's frequencies."""
 
-    def __init__(self) -> None:
+    def __init__(self, batch_size: int = 64) -> None:
         generator = torch.Generator().manual_seed(0)
         users, items = torch.randn(2, NUM_IDS, 4, generator=generator)
         frequencies = 1 / (10 + torch.randperm(NUM_IDS, generator=generator))
         pairs = frequencies.multinomial(240_000, replacement=True, generator=generator).view(-1, 2)
         ratings = (users[pairs[:, 0]] * items[pairs[:, 1]]).sum(1) / 2
-        super().__init__(pairs, ratings, 10_000, generator)
+        super().__init__(pairs, ratings, 10_000, generator, batch_size)
 
 
 class LinearTargets(_Synthetic):

@@ -1,8 +1,9 @@
-# The loss of each headline strategy on four ranks, for models other than transformers.
-# Every row has the learning rate that is best for DDP. SGD needs no compensation, so it has no compensated gossip.
+# The loss of each strategy at its defaults, on five models other than transformers, with IID data.
+# Every row has the learning rate that is best for DDP, and four ranks unless its name says otherwise.
 config: ../../lightning_sgd/study/workloads/mlp.yaml
 validation_metric: val/loss
 test_metric: test/loss
+num_seeds: 2
 overrides:
   optimizer.fused: true
   trainer.devices: 4
@@ -17,47 +18,45 @@ methods:
       trainer.val_check_interval: 600
       lr_scheduler.num_steps: 600
       optimizer.lr: 0.1
-  CNN; uncompressed:
+  CNN; local_sgd:
     like: CNN; DDP
     control: CNN; DDP
-    overrides: &uncompressed
-      trainer.strategy:
-        class_path: LocalSGDStrategy
-        init_args: {period: 4, lr_compensation: true, start_method: fork}
-  CNN; int2:
+    overrides: &local_sgd {trainer.strategy: local_sgd_fork}
+  CNN; local_sgd_int2:
     like: CNN; DDP
     control: CNN; DDP
-    overrides: &int2
-      trainer.strategy: local_sgd_int2_fork
+    overrides: &local_sgd_int2 {trainer.strategy: local_sgd_int2_fork}
+  CNN; gossip_pga:
+    like: CNN; DDP
+    control: CNN; DDP
+    overrides: &gossip_pga {trainer.strategy: gossip_pga_fork}
+  CNN; overlap_local_sgd:
+    like: CNN; DDP
+    control: CNN; DDP
+    overrides: &overlap_local_sgd {trainer.strategy: overlap_local_sgd_fork}
+  CNN; overlap_local_sgd_int2:
+    like: CNN; DDP
+    control: CNN; DDP
+    overrides: &overlap_local_sgd_int2 {trainer.strategy: overlap_local_sgd_int2_fork}
+  CNN; byzantine:
+    like: CNN; DDP
+    control: CNN; DDP
+    overrides: &byzantine {trainer.strategy: byzantine_fork}
   CNN; int1:
     like: CNN; DDP
     control: CNN; DDP
     overrides: &int1
-      trainer.strategy:
-        class_path: LocalSGDStrategy
-        init_args: {period: 4, compression: int1, lr_compensation: true, start_method: fork}
-  CNN; gossip:
+      trainer.strategy: {class_path: LocalSGDStrategy, init_args: {compression: int1, start_method: fork}}
+  CNN; anchor:
     like: CNN; DDP
     control: CNN; DDP
-    overrides: &gossip
-      trainer.strategy: gossip_pga_fork
-  CNN; overlap:
+    overrides: &anchor
+      trainer.strategy: {class_path: OverlapLocalSGDStrategy, init_args: {outer_optimizer: average, start_method: fork}}
+  CNN; filter:
     like: CNN; DDP
     control: CNN; DDP
-    overrides: &overlap
-      trainer.strategy: overlap_local_sgd_fork
-  CNN; overlap, int2:
-    like: CNN; DDP
-    control: CNN; DDP
-    overrides: &overlap_int2
-      trainer.strategy: overlap_local_sgd_int2_fork
-  CNN; Byzantine:
-    like: CNN; DDP
-    control: CNN; DDP
-    overrides: &byzantine
-      trainer.strategy:
-        class_path: ByzantineStrategy
-        init_args: {num_byzantine: 1, start_method: fork}
+    overrides: &filter
+      trainer.strategy: {class_path: ByzantineStrategy, init_args: {aggregator: filter, start_method: fork}}
 
   LSTM; DDP:
     overrides:
@@ -68,18 +67,15 @@ methods:
       trainer.val_check_interval: 500
       lr_scheduler.num_steps: 500
       optimizer.lr: 0.04
-  LSTM; uncompressed: {like: LSTM; DDP, control: LSTM; DDP, overrides: *uncompressed}
-  LSTM; int2: {like: LSTM; DDP, control: LSTM; DDP, overrides: *int2}
+  LSTM; local_sgd: {like: LSTM; DDP, control: LSTM; DDP, overrides: *local_sgd}
+  LSTM; local_sgd_int2: {like: LSTM; DDP, control: LSTM; DDP, overrides: *local_sgd_int2}
+  LSTM; gossip_pga: {like: LSTM; DDP, control: LSTM; DDP, overrides: *gossip_pga}
+  LSTM; overlap_local_sgd: {like: LSTM; DDP, control: LSTM; DDP, overrides: *overlap_local_sgd}
+  LSTM; overlap_local_sgd_int2: {like: LSTM; DDP, control: LSTM; DDP, overrides: *overlap_local_sgd_int2}
+  LSTM; byzantine: {like: LSTM; DDP, control: LSTM; DDP, overrides: *byzantine}
   LSTM; int1: {like: LSTM; DDP, control: LSTM; DDP, overrides: *int1}
-  LSTM; gossip: {like: LSTM; DDP, control: LSTM; DDP, overrides: *gossip}
-  LSTM; gossip, compensated:
-    like: LSTM; DDP
-    control: LSTM; DDP
-    overrides: &gossip_compensated
-      trainer.strategy: gossip_pga_compensated_fork
-  LSTM; overlap: {like: LSTM; DDP, control: LSTM; DDP, overrides: *overlap}
-  LSTM; overlap, int2: {like: LSTM; DDP, control: LSTM; DDP, overrides: *overlap_int2}
-  LSTM; Byzantine: {like: LSTM; DDP, control: LSTM; DDP, overrides: *byzantine}
+  LSTM; anchor: {like: LSTM; DDP, control: LSTM; DDP, overrides: *anchor}
+  LSTM; filter: {like: LSTM; DDP, control: LSTM; DDP, overrides: *filter}
 
   MLP; DDP:
     overrides:
@@ -89,21 +85,15 @@ methods:
       trainer.val_check_interval: 1000
       lr_scheduler.num_steps: 1000
       optimizer.lr: 0.016
-  MLP; uncompressed: {like: MLP; DDP, control: MLP; DDP, overrides: *uncompressed}
-  MLP; int2: {like: MLP; DDP, control: MLP; DDP, overrides: *int2}
+  MLP; local_sgd: {like: MLP; DDP, control: MLP; DDP, overrides: *local_sgd}
+  MLP; local_sgd_int2: {like: MLP; DDP, control: MLP; DDP, overrides: *local_sgd_int2}
+  MLP; gossip_pga: {like: MLP; DDP, control: MLP; DDP, overrides: *gossip_pga}
+  MLP; overlap_local_sgd: {like: MLP; DDP, control: MLP; DDP, overrides: *overlap_local_sgd}
+  MLP; overlap_local_sgd_int2: {like: MLP; DDP, control: MLP; DDP, overrides: *overlap_local_sgd_int2}
+  MLP; byzantine: {like: MLP; DDP, control: MLP; DDP, overrides: *byzantine}
   MLP; int1: {like: MLP; DDP, control: MLP; DDP, overrides: *int1}
-  MLP; int2, uncompensated:
-    like: MLP; DDP
-    control: MLP; DDP
-    overrides: &uncompensated
-      trainer.strategy:
-        class_path: LocalSGDStrategy
-        init_args: {period: 4, compression: int2, start_method: fork}
-  MLP; gossip: {like: MLP; DDP, control: MLP; DDP, overrides: *gossip}
-  MLP; gossip, compensated: {like: MLP; DDP, control: MLP; DDP, overrides: *gossip_compensated}
-  MLP; overlap: {like: MLP; DDP, control: MLP; DDP, overrides: *overlap}
-  MLP; overlap, int2: {like: MLP; DDP, control: MLP; DDP, overrides: *overlap_int2}
-  MLP; Byzantine: {like: MLP; DDP, control: MLP; DDP, overrides: *byzantine}
+  MLP; anchor: {like: MLP; DDP, control: MLP; DDP, overrides: *anchor}
+  MLP; filter: {like: MLP; DDP, control: MLP; DDP, overrides: *filter}
 
   Factorization; DDP:
     overrides:
@@ -114,15 +104,15 @@ methods:
       trainer.val_check_interval: 1000
       lr_scheduler.num_steps: 1000
       optimizer.lr: 0.04
-  Factorization; uncompressed: {like: Factorization; DDP, control: Factorization; DDP, overrides: *uncompressed}
-  Factorization; int2: {like: Factorization; DDP, control: Factorization; DDP, overrides: *int2}
+  Factorization; local_sgd: {like: Factorization; DDP, control: Factorization; DDP, overrides: *local_sgd}
+  Factorization; local_sgd_int2: {like: Factorization; DDP, control: Factorization; DDP, overrides: *local_sgd_int2}
+  Factorization; gossip_pga: {like: Factorization; DDP, control: Factorization; DDP, overrides: *gossip_pga}
+  Factorization; overlap_local_sgd: {like: Factorization; DDP, control: Factorization; DDP, overrides: *overlap_local_sgd}
+  Factorization; overlap_local_sgd_int2: {like: Factorization; DDP, control: Factorization; DDP, overrides: *overlap_local_sgd_int2}
+  Factorization; byzantine: {like: Factorization; DDP, control: Factorization; DDP, overrides: *byzantine}
   Factorization; int1: {like: Factorization; DDP, control: Factorization; DDP, overrides: *int1}
-  Factorization; int2, uncompensated: {like: Factorization; DDP, control: Factorization; DDP, overrides: *uncompensated}
-  Factorization; gossip: {like: Factorization; DDP, control: Factorization; DDP, overrides: *gossip}
-  Factorization; gossip, compensated: {like: Factorization; DDP, control: Factorization; DDP, overrides: *gossip_compensated}
-  Factorization; overlap: {like: Factorization; DDP, control: Factorization; DDP, overrides: *overlap}
-  Factorization; overlap, int2: {like: Factorization; DDP, control: Factorization; DDP, overrides: *overlap_int2}
-  Factorization; Byzantine: {like: Factorization; DDP, control: Factorization; DDP, overrides: *byzantine}
+  Factorization; anchor: {like: Factorization; DDP, control: Factorization; DDP, overrides: *anchor}
+  Factorization; filter: {like: Factorization; DDP, control: Factorization; DDP, overrides: *filter}
 
   Regression; DDP:
     overrides:
@@ -133,10 +123,26 @@ methods:
       trainer.max_steps: 300
       trainer.val_check_interval: 300
     tune: {optimizer.lr: [0.00625, 0.025, 0.1, 0.4]}
-  Regression; uncompressed: {like: Regression; DDP, control: Regression; DDP, overrides: *uncompressed}
-  Regression; int2: {like: Regression; DDP, control: Regression; DDP, overrides: *int2}
+  Regression; local_sgd: {like: Regression; DDP, control: Regression; DDP, overrides: *local_sgd}
+  Regression; local_sgd_int2: {like: Regression; DDP, control: Regression; DDP, overrides: *local_sgd_int2}
+  Regression; gossip_pga: {like: Regression; DDP, control: Regression; DDP, overrides: *gossip_pga}
+  Regression; overlap_local_sgd: {like: Regression; DDP, control: Regression; DDP, overrides: *overlap_local_sgd}
+  Regression; overlap_local_sgd_int2: {like: Regression; DDP, control: Regression; DDP, overrides: *overlap_local_sgd_int2}
+  Regression; byzantine: {like: Regression; DDP, control: Regression; DDP, overrides: *byzantine}
   Regression; int1: {like: Regression; DDP, control: Regression; DDP, overrides: *int1}
-  Regression; gossip: {like: Regression; DDP, control: Regression; DDP, overrides: *gossip}
-  Regression; overlap: {like: Regression; DDP, control: Regression; DDP, overrides: *overlap}
-  Regression; overlap, int2: {like: Regression; DDP, control: Regression; DDP, overrides: *overlap_int2}
-  Regression; Byzantine: {like: Regression; DDP, control: Regression; DDP, overrides: *byzantine}
+  Regression; anchor: {like: Regression; DDP, control: Regression; DDP, overrides: *anchor}
+  Regression; filter: {like: Regression; DDP, control: Regression; DDP, overrides: *filter}
+
+  # The global batch stays the same, and so does the run of DDP.
+  MLP, 8 ranks; local_sgd:
+    like: MLP; local_sgd
+    control: MLP; DDP
+    overrides: &eight_mlp {trainer.devices: 8, data.batch_size: 16}
+  MLP, 8 ranks; local_sgd_int2:
+    {like: MLP; local_sgd_int2, control: MLP; DDP, overrides: *eight_mlp}
+  Factorization, 8 ranks; local_sgd:
+    like: Factorization; local_sgd
+    control: Factorization; DDP
+    overrides: &eight_factorization {trainer.devices: 8, data.batch_size: 32}
+  Factorization, 8 ranks; local_sgd_int2:
+    {like: Factorization; local_sgd_int2, control: Factorization; DDP, overrides: *eight_factorization}
