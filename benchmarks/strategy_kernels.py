@@ -34,8 +34,8 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-import lightning_sgd as sgd
 from benchmarks._shared import argument_parser, command, publish, silence, table_head
+from benchmarks._strategies import DEFAULTS, VARIANTS
 from lightning_sgd._tensors import devices
 from lightning_sgd.functional.distributed import lr_compensation, quantization, skew
 from lightning_sgd.strategies._averaging.rounds import Round, RoundSettings
@@ -89,47 +89,17 @@ class Setting(NamedTuple):
     cycle: int = 1
 
 
-# The second moments and the measurement of skew have rows of their own, because their cycles are longer than a period.
-PLAIN: dict[str, Any] = {
-    "optimizer_state": "keep",
-    "lr_compensation": False,
-    "drift_correction": False,
+CYCLES = {
+    "`gossip_pga`": 18,
+    "`byzantine`": 1,
+    "`stochastic_sign`": 1,
+    "`sharded_step`": 1,
+    "Stochastic-Sign, error feedback": 1,
 }
-LOCAL = partial(sgd.LocalSGDStrategy, **PLAIN)
-OVERLAP = partial(sgd.OverlapLocalSGDStrategy, **PLAIN)
-GOSSIP = partial(sgd.GossipPGAStrategy, **PLAIN)
+"""Other strategies match their second moments every 16 steps."""
 SETTINGS = {
     "DDP": Setting(simulation.DDP),
-    "Local SGD, period 8": Setting(partial(LOCAL, period=8), 8),
-    "Local SGD, period 8, matched moments": Setting(
-        partial(LOCAL, period=8, optimizer_state="match"), 16
-    ),
-    "Local SGD, period 8, measured skew": Setting(
-        partial(LOCAL, period=8, drift_correction="auto"), 24
-    ),
-    "Local SGD, period 4, int4": Setting(partial(LOCAL, period=4, compression="int4"), 4),
-    "Local SGD, period 4, int2, compensated": Setting(
-        partial(LOCAL, period=4, compression="int2", lr_compensation=True), 4
-    ),
-    "Local SGD, period 4, int1, compensated": Setting(
-        partial(LOCAL, period=4, compression="int1", lr_compensation=True), 4
-    ),
-    "DiLoCo, period 32, 4 fragments": Setting(
-        partial(LOCAL, period=32, outer_optimizer="nesterov", fragments=4), 32
-    ),
-    "Overlap, delayed average, period 4, int4": Setting(
-        partial(OVERLAP, period=4, compression="int4"), 4
-    ),
-    "Overlap, anchor, period 2": Setting(partial(OVERLAP, outer_optimizer="average"), 2),
-    "Gossip-PGA": Setting(GOSSIP, 6),
-    "Gossip-PGA, measured skew": Setting(partial(GOSSIP, drift_correction="auto"), 24),
-    "Gossip-PGA, compensated": Setting(partial(GOSSIP, lr_compensation=True), 6),
-    "Byzantine": Setting(sgd.ByzantineStrategy),
-    "Stochastic-Sign": Setting(sgd.StochasticSignStrategy),
-    "Stochastic-Sign, error feedback": Setting(
-        partial(sgd.StochasticSignStrategy, error_feedback=True)
-    ),
-    "Sharded step": Setting(sgd.ShardedStepStrategy),
+    **{name: Setting(make, CYCLES.get(name, 16)) for name, make in (DEFAULTS | VARIANTS).items()},
 }
 
 
@@ -341,26 +311,16 @@ def main() -> None:
     parser.add_argument("--num-ranks", type=int, default=2)
     args = parser.parse_args()
     silence()
-    rows = [
-        table_head(
-            "strategy",
-            "launches",
-            "model sizes moved",
-            "model sizes moved on the host",
-            "peak memory, model sizes",
-        )
-    ]
+    rows = [table_head("strategy", "launches", "model sizes moved", "on the host")]
     for name, setting in SETTINGS.items():
-        launches, on_device, on_host, peak = count(setting, args.num_ranks)
-        rows.append(
-            f"| {name} | {launches:,.0f} | {on_device:.1f} | {abs(on_host):.2f} | {peak:+.1f} |"
-        )
+        counts = count(setting, args.num_ranks)
+        cells = f"{counts.launches:,.0f} | {counts.on_device:.1f} | {abs(counts.on_host):.2f}"
+        rows.append(f"| {name} | {cells} |")
     num_weights, ours, addition = time_round("int4")
     int2, int1 = time_round("int2")[1] / ours, time_round("int1")[1] / ours
     conditions = (
         f"Counted, not timed: what rank 0 of {args.num_ranks} adds to an AdamW step of a single simulated CUDA device, "
-        "averaged over a period without logging. The learning rate is compensated, second moments are matched, "
-        "and skew is measured only where a row says so. "
+        "without logging, and averaged over the steps between two matchings of the second moments. "
         "The model has the 293 tensors of a GPT with 24 layers, in float32. It "
         "has a million weights, and is cut into as many chunks as one with a billion. Each operator that is no view is "
         "one launch, which reads its inputs and writes its outputs once, although CUDA splits a `_foreach` operator "

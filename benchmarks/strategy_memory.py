@@ -30,28 +30,20 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
 from benchmarks._shared import argument_parser, command, publish, silence, table_head
+from benchmarks._strategies import DEFAULTS, VARIANTS
 from benchmarks.checkpoint_memory import M_MMAP_THRESHOLD, reset_peak, resident
-from lightning_sgd import (
-    ByzantineStrategy,
-    GossipPGAStrategy,
-    LocalSGDStrategy,
-    OverlapLocalSGDStrategy,
-)
+from lightning_sgd import ByzantineStrategy, LocalSGDStrategy
 from lightning_sgd._system.processes import START_METHOD
 
-DEPTH, PERIOD, NUM_STEPS = 12, 2, 5
+DEPTH = 12
+NUM_STEPS = 21
+"""The second moments have been matched by then, and every strategy is between two rounds."""
 STRATEGIES: dict[str, Callable[[], Any]] = {
     "DDP": DDPStrategy,
-    "Local SGD": lambda: LocalSGDStrategy(period=PERIOD),
-    "DiLoCo, int4": lambda: LocalSGDStrategy(
-        period=PERIOD, outer_optimizer="nesterov", compression="int4"
-    ),
-    "Overlap": lambda: OverlapLocalSGDStrategy(period=PERIOD),
-    "Gossip-PGA": lambda: GossipPGAStrategy(period=PERIOD),
-    "Byzantine": ByzantineStrategy,
-    "Byzantine, cclip": lambda: ByzantineStrategy("cclip"),
-    "Byzantine, filter": lambda: ByzantineStrategy("filter"),
-    "Local SGD, FSDP2": lambda: LocalSGDStrategy(period=PERIOD, ranks_per_replica=2),
+    **DEFAULTS,
+    **VARIANTS,
+    "Byzantine, `cclip`": partial(ByzantineStrategy, "cclip"),
+    "Local SGD, FSDP2": partial(LocalSGDStrategy, ranks_per_replica=2),
 }
 
 
@@ -94,8 +86,11 @@ class MLP(LightningModule):
 class Measure(Callback):
     """Saves between two rounds, and keeps the peaks of training and of saving apart."""
 
-    def __init__(self, path: Path | None) -> None:
-        self.path, self.training, self.saving, self.seconds = path, 0, 0, 0.0
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.training = 0
+        self.saving = 0
+        self.seconds = 0.0
 
     def on_train_batch_end(self, trainer: Trainer, *_: Any) -> None:
         """Save while there are gradients."""
@@ -110,8 +105,6 @@ class Measure(Callback):
     def save(self, trainer: Trainer) -> None:
         """Save under a thread that polls: the system's peak would count the mapped files too."""
         self.training = max(self.training, resident("VmHWM") - resident("RssFile"))
-        if self.path is None:
-            return
         is_done = Event()
 
         def poll() -> None:
@@ -127,10 +120,8 @@ class Measure(Callback):
         reset_peak()
 
 
-def run_rank(
-    rank: int, name: str, width: int, validates: bool, path: Path | None, results: Any
-) -> None:
-    """Train, and save if there is a path."""
+def run_rank(rank: int, name: str, width: int, path: Path, results: Any) -> None:
+    """Train, validate and save."""
     os.environ["LOCAL_RANK"] = str(rank)
     reset_peak()
     base, peaks = resident("RssAnon"), Measure(path)
@@ -140,7 +131,7 @@ def run_rank(
         strategy=STRATEGIES[name](),
         max_steps=NUM_STEPS,
         val_check_interval=NUM_STEPS,
-        limit_val_batches=int(validates),
+        limit_val_batches=1,
         callbacks=[peaks],
         barebones=True,
     )
@@ -154,15 +145,13 @@ def run_rank(
         results.put(Peaks(training, saving, peaks.seconds))
 
 
-def measure(
-    name: str, num_ranks: int, *, width: int, validates: bool = True, saves: bool = False
-) -> Peaks:
+def measure(name: str, num_ranks: int, width: int) -> Peaks:
     """Run a strategy in new processes."""
     context: Any = multiprocessing.get_context(START_METHOD)
     results = context.SimpleQueue()
     os.environ.update(WORLD_SIZE=str(num_ranks), MASTER_PORT=str(find_free_network_port()))
     with tempfile.TemporaryDirectory() as folder:
-        args = name, width, validates, Path(folder, "saved.ckpt") if saves else None, results
+        args = name, width, Path(folder, "saved.ckpt"), results
         ranks = [context.Process(target=run_rank, args=(r, *args)) for r in range(num_ranks)]
         for process in ranks:
             process.start()
@@ -180,34 +169,28 @@ def main() -> None:
     parser = argument_parser(__doc__, output="FILE")
     parser.add_argument("--width", type=int, default=1024)
     parser.add_argument("--num-ranks", type=int, default=4)
-    parser.add_argument("--saving-ranks", type=int, nargs="+", default=[2, 8])
-    parser.add_argument("--only", default="", help="beginning of the rows to measure beside DDP")
+    parser.add_argument("--only", default="", help="a part of the rows to measure beside DDP")
     args = parser.parse_args()
     silence()
     # Freed tensors then return to the system, and cannot hide later allocations.
     ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 2**16)
     gc.freeze()  # or every rank's collections would copy the pages of the imported modules
-    run = partial(measure, width=args.width)
-    saves = [f"saving, {n} ranks" for n in args.saving_ranks]
-    titles = "strategy", "training", "above DDP", "above DDP, no validation"
-    rows = [table_head(*titles, *saves, "time to save")]
-    ddp: list[Peaks] = []
-    for name in (name for name in STRATEGIES if name.startswith(("DDP", args.only))):
-        peaks = [run(name, args.num_ranks, validates=each) for each in (True, False)]
-        peaks += [run(name, n, saves=True) for n in args.saving_ranks]
-        ddp = ddp or peaks
-        above = [peaks[i].training - ddp[i].training for i in (0, 1)]
-        above += [each.saving - each.training for each in peaks[2:]]
+    names = [name for name in STRATEGIES if name == "DDP" or args.only in name]
+    found = {name: measure(name, args.num_ranks, args.width) for name in names}
+    ddp = found["DDP"]
+    rows = [table_head("strategy", "training", "above DDP", "saving", "time to save")]
+    for name, peaks in found.items():
+        above = peaks.training - ddp.training, peaks.saving - peaks.training
         cells = " | ".join(f"{round(each, 1) + 0.0:+.1f}" for each in above)
-        ratio = peaks[-1].seconds / ddp[-1].seconds
-        rows.append(f"| {name} | {peaks[0].training:.1f} | {cells} | {ratio:.1f}× |")
+        ratio = peaks.seconds / ddp.seconds
+        rows.append(f"| {name} | {peaks.training:.1f} | {cells} | {ratio:.1f}× |")
     conditions = (
-        f"Peak anonymous memory of rank 0, in copies of the weights: {4e-6 * DEPTH * args.width**2:.0f} MB in {DEPTH} "
-        f"layers, with fused AdamW, on {args.num_ranks} gloo ranks unless noted. Weights, gradients and moments take 4 "
-        "copies, and DDP's buckets 1. Runs end between two rounds. *Saving* is the peak above that of training, polled "
-        "every millisecond, of three single-file checkpoints: between two rounds, in validation and after `fit`. Its "
-        f"time, on {args.saving_ranks[-1]} ranks, is a multiple of DDP's, whose file holds "
-        f"one replica. FSDP2 shards over 2 ranks. One run each."
+        f"Peak anonymous memory of rank 0 of {args.num_ranks} gloo ranks, in copies of the weights: "
+        f"{4e-6 * DEPTH * args.width**2:.0f} MB in {DEPTH} layers, with fused AdamW. Weights, gradients and moments "
+        f"take 4 copies, and DDP's buckets 1. Each run takes {NUM_STEPS} steps, and validates between two rounds. "
+        "*Saving* is the peak above that of training, polled every millisecond, of three single-file checkpoints: "
+        "between two rounds, in validation and after `fit`. Its time is a multiple of DDP's, whose file holds one "
+        "replica. FSDP2 shards over 2 ranks. One run each."
     )
     publish(args.output, command(), "\n".join(rows), fill(conditions, 120))
 

@@ -1,17 +1,15 @@
-"""Time the strategies beside DDP, on two CPU ranks over loopback. Requires glibc.
+"""Time the strategies beside DDP, on two CPU ranks over loopback.
 
 python -m benchmarks.strategy_steps --output docs/results/strategy_steps.md
 """
 
 from __future__ import annotations
 
-import ctypes
 import gc
 import multiprocessing
 import os
 import time
 from collections.abc import Callable
-from functools import partial
 from statistics import median
 from textwrap import fill
 from typing import Any, NamedTuple
@@ -22,45 +20,33 @@ import torch
 import torch._dynamo  # optimizers import it, which is not to be measured
 from lightning.fabric.plugins.environments.lightning import find_free_network_port
 from lightning.pytorch import LightningModule, Trainer
-from lightning.pytorch.strategies import DDPStrategy, StrategyRegistry
+from lightning.pytorch.strategies import DDPStrategy
 from torch import Tensor, nn
 
-import lightning_sgd as sgd
 from benchmarks._shared import argument_parser, command, publish, silence, table_head
-from benchmarks.checkpoint_memory import M_MMAP_THRESHOLD, reset_peak, resident
+from benchmarks._strategies import DEFAULTS
 from lightning_sgd._system.processes import START_METHOD
 
-NARROW, NUM_TOKENS, WARMUP, CYCLE = 8, 32, 2, 6
-LOCAL_CYCLE = 8
-"""A cycle must hold whole periods, and those of Local SGD do not divide Gossip-PGA's."""
-STRATEGIES: dict[str, Callable[[], Any]] = {
-    "DDP": DDPStrategy,
-    "Local SGD, period 8": partial(sgd.LocalSGDStrategy, period=8),
-    "Local SGD, period 4, int2, compensated": partial(StrategyRegistry.get, "local_sgd_int2"),
-    "Gossip-PGA": partial(sgd.GossipPGAStrategy, lr_compensation=False),
-    "Gossip-PGA, compensated": partial(StrategyRegistry.get, "gossip_pga_compensated"),
-    "Overlap, anchor, period 2": partial(sgd.OverlapLocalSGDStrategy, outer_optimizer="average"),
-    "Byzantine": sgd.ByzantineStrategy,
-    "Stochastic-Sign": sgd.StochasticSignStrategy,
-    "Stochastic-Sign, error feedback": partial(sgd.StochasticSignStrategy, error_feedback=True),
-    "Sharded step": sgd.ShardedStepStrategy,
-}
+NARROW = 8
+NUM_TOKENS = 32
+WARMUP = 7
+CYCLE = 12
+"""Holds whole periods of every strategy. The first one also holds a matching of the second moments."""
+STRATEGIES: dict[str, Callable[[], Any]] = {"DDP": DDPStrategy, **DEFAULTS}
 
 
 class Costs(NamedTuple):
-    """Milliseconds per step, elapsed and of the main thread; and the peak memory in model sizes."""
+    """Milliseconds per step, elapsed and of the main thread."""
 
     elapsed: float
     thread: float
-    peak: float
 
 
 class Transformer(LightningModule):
     """Has 293 tensors, and reads the clocks once per cycle of steps."""
 
-    def __init__(self, width: int, cycle: int = CYCLE) -> None:
+    def __init__(self, width: int) -> None:
         super().__init__()
-        self.cycle = cycle
         self.words, self.positions = (
             nn.Embedding(18 * width, width),
             nn.Embedding(NUM_TOKENS, width),
@@ -73,10 +59,9 @@ class Transformer(LightningModule):
         self.marks: list[tuple[float, float]] = []
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
-        """Read the clocks and the peak."""
-        if batch_idx % self.cycle == WARMUP:
+        """Read the clocks."""
+        if batch_idx % CYCLE == WARMUP:
             self.marks.append((time.perf_counter(), time.thread_time()))
-            self.peak = resident("VmHWM") - resident("RssFile")
 
     def training_step(self, batch: Any) -> Tensor:
         """Predict random tokens; the narrow model only draws gradients, since its layers would add noise."""
@@ -96,11 +81,9 @@ class Transformer(LightningModule):
 def run_rank(rank: int, name: str | None, width: int, num_cycles: int, results: Any) -> None:
     """Train; without a strategy, each process does so by itself."""
     os.environ["LOCAL_RANK"] = str(rank if name else 0)
-    reset_peak()
-    base = resident("RssAnon")
     torch.manual_seed(rank)
-    cycle = LOCAL_CYCLE if name and name.startswith("Local SGD") else CYCLE
-    model, num_steps = Transformer(width, cycle), WARMUP + num_cycles * cycle + 1
+    model = Transformer(width)
+    num_steps = WARMUP + num_cycles * CYCLE + 1
     Trainer(
         accelerator="cpu",
         devices=2 if name else 1,
@@ -110,10 +93,7 @@ def run_rank(rank: int, name: str | None, width: int, num_cycles: int, results: 
     ).fit(model, range(num_steps))
     if rank == 0:
         times = torch.tensor(model.marks, dtype=torch.float64).diff(dim=0).quantile(0.5, dim=0)
-        elapsed, thread = (1e3 * times / cycle).tolist()
-        results.put(
-            Costs(elapsed, thread, (model.peak - base) / sum(x.nbytes for x in model.listed))
-        )
+        results.put(Costs(*(1e3 * times / CYCLE).tolist()))
 
 
 def measure(name: str | None, width: int, num_cycles: int) -> Costs:
@@ -138,7 +118,7 @@ def measure(name: str | None, width: int, num_cycles: int) -> Costs:
 def host_times(names: list[str], repeats: int) -> dict[str, float]:
     """Return the milliseconds that each strategy adds to the main thread; they take turns, since machines drift."""
     turns = [
-        {name: measure(name, NARROW, 5).thread for name in (None, *names)} for _ in range(repeats)
+        {name: measure(name, NARROW, 3).thread for name in (None, *names)} for _ in range(repeats)
     ]
     return {name: median(turn[name] - turn[None] for turn in turns) for name in names}
 
@@ -148,36 +128,23 @@ def main() -> None:
     parser = argument_parser(__doc__, output="FILE")
     parser.add_argument("--width", type=int, default=304)
     parser.add_argument("--repeats", type=int, default=3)
-    parser.add_argument("--only", default="", help="beginning of the rows to time beside DDP")
+    parser.add_argument("--only", default="", help="a part of the rows to time beside DDP")
     args = parser.parse_args()
-    names = [name for name in STRATEGIES if name.startswith(("DDP", args.only))]
+    names = [name for name in STRATEGIES if name == "DDP" or args.only in name]
     silence()
     gc.freeze()  # or every rank's collections would copy the pages of the imported modules
     host = host_times(names, args.repeats)
     steps = {name: measure(name, args.width, 1).elapsed for name in names}
-    # Freed tensors then return to the system, and cannot hide later allocations. That costs time, so it comes last.
-    ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 2**16)
-    rows = [
-        table_head(
-            "strategy",
-            "step, ms",
-            "against DDP",
-            "peak memory, model sizes",
-            "host time, ms",
-            "against DDP",
-        ),
-        *(
-            f"| {name} | {steps[name]:.0f} | {steps[name] / steps['DDP']:.2f}× | "
-            f"{measure(name, args.width, 1).peak:.2f} | {host[name]:.1f} | {host[name] / host['DDP']:.1f}× |"
-            for name in names
-        ),
-    ]
+    rows = [table_head("strategy", "step, ms", "against DDP", "host time, ms", "against DDP")]
+    for name in names:
+        step = f"{steps[name]:.0f} | {steps[name] / steps['DDP']:.2f}×"
+        rows.append(f"| {name} | {step} | {host[name]:.1f} | {host[name] / host['DDP']:.1f}× |")
     num_weights = sum(x.numel() for x in Transformer(args.width).listed)
     conditions = (
         f"Rank 0 of 2 gloo ranks over loopback, one thread each, without logging. "
-        f"*Step* and *peak memory* are those of a transformer with {num_weights / 1e6:.0f}M "
+        f"*Step* is that of a transformer with {num_weights / 1e6:.0f}M "
         f"weights in 293 tensors, fused AdamW and {NUM_TOKENS} random tokens per batch, from one run of {CYCLE} steps "
-        f"each, or {LOCAL_CYCLE} for Local SGD. *Host time* is the CPU time that the main thread spends beyond a step "
+        f"each. *Host time* is the CPU time that the main thread spends beyond a step "
         f"of a single device, with the same tensors at width {NARROW} and random gradients: the median of "
         f"{args.repeats} runs, taken in turns."
     )

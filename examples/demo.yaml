@@ -17,7 +17,7 @@ trainer:
   strategy:
     # Instead of DDP: average the weights every 4 steps, at 2 bits per weight.
     class_path: lightning_sgd.LocalSGDStrategy
-    init_args: {period: 4, compression: int2}
+    init_args: {compression: int2}
   callbacks:
     - class_path: lightning_sgd.TailIndexMonitor    # gradient noise and spikes
     - class_path: lightning_sgd.HardSampleMonitor   # wrong labels

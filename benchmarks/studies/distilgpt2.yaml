@@ -30,14 +30,7 @@ methods:
     control: DDP
     like: DDP with PowerSGD, rank 8
     overrides: {trainer.strategy.rank: 4}
-  Local SGD, int2, compensated:
+  local_sgd_int2:
     control: DDP
     like: DDP
     overrides: {trainer.strategy: local_sgd_int2_fork}
-  Local SGD, int1, compensated:
-    control: DDP
-    like: DDP
-    overrides:
-      trainer.strategy:
-        class_path: LocalSGDStrategy
-        init_args: {period: 4, compression: int1, lr_compensation: true, start_method: fork}

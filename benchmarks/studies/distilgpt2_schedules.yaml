@@ -28,7 +28,7 @@ methods:
   DDP with PowerSGD, rank 16; 164 steps:
     like: DDP with PowerSGD, rank 16; 148 steps
     overrides: {trainer.max_steps: 164, trainer.val_check_interval: 164, lr_scheduler.num_steps: 164}
-  Local SGD, int2, compensated; 140 steps:
+  local_sgd_int2; 140 steps:
     overrides:
       trainer.strategy: local_sgd_int2_fork
       trainer.max_steps: 140

@@ -17,7 +17,7 @@ methods:
       trainer.max_steps: 600
       trainer.val_check_interval: 600
       lr_scheduler.num_steps: 600
-    tune: {optimizer.lr: [0.05, 0.1, 0.2]}
+    tune: {optimizer.lr: [0.0125, 0.025, 0.05, 0.1, 0.2]}
   CNN; local_sgd:
     like: CNN; DDP
     control: CNN; DDP
@@ -66,7 +66,7 @@ methods:
       trainer.max_steps: 500
       trainer.val_check_interval: 500
       lr_scheduler.num_steps: 500
-    tune: {optimizer.lr: [0.02, 0.04, 0.08]}
+    tune: {optimizer.lr: [0.02, 0.04, 0.08, 0.16]}
   LSTM; local_sgd: {like: LSTM; DDP, control: LSTM; DDP, overrides: *local_sgd}
   LSTM; local_sgd_int2: {like: LSTM; DDP, control: LSTM; DDP, overrides: *local_sgd_int2}
   LSTM; gossip_pga: {like: LSTM; DDP, control: LSTM; DDP, overrides: *gossip_pga}
@@ -84,7 +84,7 @@ methods:
       trainer.max_steps: 1000
       trainer.val_check_interval: 1000
       lr_scheduler.num_steps: 1000
-    tune: {optimizer.lr: [0.008, 0.016, 0.032]}
+    tune: {optimizer.lr: [0.004, 0.008, 0.016, 0.032]}
   MLP; local_sgd: {like: MLP; DDP, control: MLP; DDP, overrides: *local_sgd}
   MLP; local_sgd_int2: {like: MLP; DDP, control: MLP; DDP, overrides: *local_sgd_int2}
   MLP; gossip_pga: {like: MLP; DDP, control: MLP; DDP, overrides: *gossip_pga}

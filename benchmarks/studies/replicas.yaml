@@ -18,7 +18,7 @@ methods:
     overrides:
       trainer.strategy:
         class_path: LocalSGDStrategy
-        init_args: {period: 8, compression: int2, lr_compensation: true, start_method: fork}
+        init_args: {period: 8, compression: int2, start_method: fork}
   4 replicas, period 8, int1:
     control: DDP
     like: 4 replicas, period 8
@@ -32,8 +32,7 @@ methods:
     overrides:
       trainer.strategy:
         class_path: OverlapLocalSGDStrategy
-        init_args:
-          {period: 4, fragments: 4, outer_optimizer: delayed_average, compression: int2, lr_compensation: true, start_method: fork}
+        init_args: {period: 4, fragments: 4, compression: int2, start_method: fork}
   4 replicas, period 8, overlap, int1:
     control: DDP
     like: 4 replicas, period 4, overlap

@@ -20,7 +20,7 @@ DIGITS: dict[str, tuple[StrategyName, int, str | None]] = {
 }
 DISTILGPT2: dict[str, tuple[StrategyName, int, str | None]] = {
     "DDP": ("ddp", 1, None),
-    "Local SGD, int2, compensated": ("local_sgd", 4, "int2"),
+    "local_sgd_int2": ("local_sgd", 4, "int2"),
 }
 DISTILGPT2_WEIGHTS = 21_265_152
 

@@ -64,6 +64,7 @@ def test_the_published_tables_follow_from_the_measurements(report, root):
     steps = report.steps_by_seed(json.loads(read("study_distilgpt2_schedules.json"))["runs"])
     assert report.time_table(links, steps) == read("netlab_text.md")
     assert read("netlab_text_steps.md").startswith(report.step_table(links))
+    assert report.pause_table(links) == read("netlab_text_pauses.md")
     for link in links.values():
         check_bytes(link)
 

@@ -1,9 +1,12 @@
-"""The strategies keep to the counts of ``docs/evidence.md``."""
+"""The kernels, memory traffic and memory of each part of a strategy stay within their limits."""
 
+from functools import partial
 from importlib import import_module
 
 import pytest
 from support.markers import in_full_matrix
+
+import lightning_sgd as sgd
 
 pytestmark = [
     pytest.mark.ranks,
@@ -17,12 +20,39 @@ PADDING = 0.037
 PACKED = 132 / 1024 * (1 + PADDING)
 """An int4 message in model sizes."""
 
+# Each addition is counted by itself.
+PLAIN = {"optimizer_state": "keep", "lr_compensation": False, "drift_correction": False}
+LOCAL = partial(sgd.LocalSGDStrategy, **PLAIN)
+OVERLAP = partial(sgd.OverlapLocalSGDStrategy, **PLAIN)
+GOSSIP = partial(sgd.GossipPGAStrategy, **PLAIN)
+COMPENSATED = partial(LOCAL, period=4, lr_compensation=True)
+SETTINGS = {
+    "Local SGD, period 8": (partial(LOCAL, period=8), 8),
+    "Local SGD, period 8, matched moments": (partial(LOCAL, period=8, optimizer_state="match"), 16),
+    "Local SGD, period 8, measured skew": (partial(LOCAL, period=8, drift_correction="auto"), 24),
+    "Local SGD, period 4, int4": (partial(LOCAL, period=4, compression="int4"), 4),
+    "Local SGD, period 4, int2, compensated": (partial(COMPENSATED, compression="int2"), 4),
+    "Local SGD, period 4, int1, compensated": (partial(COMPENSATED, compression="int1"), 4),
+    "Overlap, delayed average, period 4, int4": (partial(OVERLAP, period=4, compression="int4"), 4),
+    "Overlap, anchor, period 2": (partial(OVERLAP, outer_optimizer="average"), 2),
+    "Gossip-PGA": (GOSSIP, 6),
+    "Gossip-PGA, measured skew": (partial(GOSSIP, drift_correction="auto"), 24),
+    "Gossip-PGA, compensated": (partial(GOSSIP, lr_compensation=True), 6),
+    "Byzantine": (sgd.ByzantineStrategy, 1),
+    "Stochastic-Sign": (sgd.StochasticSignStrategy, 1),
+    "Stochastic-Sign, error feedback": (
+        partial(sgd.StochasticSignStrategy, error_feedback=True),
+        1,
+    ),
+}
+"""Each strategy, and the number of steps after which its work repeats."""
+
 
 @pytest.fixture
 def count(root, monkeypatch):
     monkeypatch.syspath_prepend(str(root))
     benchmark = import_module("benchmarks.strategy_kernels")
-    return lambda name: benchmark.count(benchmark.SETTINGS[name])
+    return lambda name: benchmark.count(benchmark.Setting(*SETTINGS[name]))
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import hashlib
 import math
 from unittest.mock import Mock
 
@@ -11,7 +12,7 @@ import pytest
 import torch
 
 from lightning_sgd.data.digits import DigitsDataset
-from lightning_sgd.study.data import IDXDataModule, TextDataModule
+from lightning_sgd.study.data import IDXDataModule, TextDataModule, read_reference
 from lightning_sgd.study.idx import read_split
 from lightning_sgd.study.models import CNN, MLP, LanguageModel, WarmupCosine
 
@@ -79,6 +80,15 @@ def test_text_splits_share_no_byte_and_labels_are_the_next_bytes(tmp_path):
     assert set.union(*seen) == set(range(240))
     with pytest.raises(ValueError, match="Expected 260 bytes or more"):
         TextDataModule(str(tmp_path / "text"), length=12)
+
+
+def test_the_default_text_is_the_same_under_every_release_of_python(monkeypatch):
+    monkeypatch.setattr("pydoc_data.topics.topics", {"assert": "Another release."})
+    text = read_reference()
+    # The text of the published results.
+    assert hashlib.sha256(text).hexdigest().startswith("e1a81015a010893c24fc7bde8717487c")
+    inputs, _ = next(iter(TextDataModule().val_dataloader()))
+    assert bytes(inputs[0].tolist()) in text
 
 
 @pytest.mark.parametrize("is_training", [True, False])

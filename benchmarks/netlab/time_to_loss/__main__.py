@@ -15,7 +15,7 @@ from benchmarks.netlab.launch import node_command, run_nodes
 from benchmarks.netlab.network import Network, running, why_not
 from benchmarks.studies.distilgpt2 import pretrained, sequences
 
-from .report import NUM_HOSTS, Row, step_table, steps_by_seed, time_table
+from .report import NUM_HOSTS, Row, pause_table, step_table, steps_by_seed, time_table
 
 LINKS = {
     "100 Mbit/s, 20 ms": ("100mbit", 0.02),
@@ -69,10 +69,11 @@ def main() -> None:
         for file, text in (
             ("netlab_text.json", json.dumps(links, indent=1) + "\n"),
             ("netlab_text.md", time_table(links, steps)),
+            ("netlab_text_pauses.md", pause_table(links)),
             ("netlab_text_steps.md", f"{step_table(links)}\n{conditions}\n"),
         ):
             (args.output / file).write_text(text, encoding="utf-8")
-    print(time_table(links, steps), step_table(links), sep="\n")
+    print(time_table(links, steps), step_table(links), pause_table(links), sep="\n")
 
 
 if __name__ == "__main__":

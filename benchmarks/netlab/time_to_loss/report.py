@@ -10,6 +10,7 @@ from lightning_sgd.study.summary import as_markdown
 Row = dict[str, Any]
 NUM_HOSTS = 2
 ALONE = "No communication"
+LOCAL_SGD = "local_sgd_int2"
 
 
 def steps_to(target: float, losses: dict[float, float]) -> float:
@@ -66,6 +67,16 @@ def step_table(links: dict[str, Row]) -> str:
         rows.append([name, f"{timings[0]['step_bytes'] / 1e6:.2f}", *cells])
     delivered = (f"{link['mbit_per_second']:,} Mbit/s" for link in links.values())
     return as_markdown([*rows, ["Measured bandwidth", "–", *delivered]])
+
+
+def pause_table(links: dict[str, Row]) -> str:
+    """Tabulate the seconds of one validation and of one checkpoint."""
+    rows = [["Pause", "Strategy", *links]]
+    for kind in "validation", "checkpoint":
+        for name in "DDP", LOCAL_SGD:
+            cells = (f"{link['pauses'][name][kind]:.1f} s" for link in links.values())
+            rows.append([f"One {kind}", name, *cells])
+    return as_markdown(rows)
 
 
 def _names(links: dict[str, Row]) -> list[str]:

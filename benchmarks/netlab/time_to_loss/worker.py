@@ -3,6 +3,7 @@
 import json
 import os
 import sys
+import tempfile
 import time
 from collections.abc import Callable
 from functools import partial
@@ -25,7 +26,7 @@ from lightning_sgd import LocalSGDStrategy
 from lightning_sgd.study._power_sgd import _PowerSGD
 from lightning_sgd.study.models import WarmupCosine
 
-from .report import ALONE, NUM_HOSTS
+from .report import ALONE, LOCAL_SGD, NUM_HOSTS
 
 BATCH_SIZE, LR = 4, 0.0012
 FIRST_STEPS = 4
@@ -57,7 +58,7 @@ CONTENDERS: dict[str, Callable[[], Strategy]] = {
     "DDP with bfloat16 gradients": partial(BFloat16, **BUCKETS),
     "DDP with PowerSGD, rank 4": partial(_PowerSGD, rank=4),
     "DDP with PowerSGD, rank 16": partial(_PowerSGD, rank=16),
-    "Local SGD, int2, compensated": partial(StrategyRegistry.get, "local_sgd_int2"),
+    LOCAL_SGD: partial(StrategyRegistry.get, "local_sgd_int2"),
 }
 
 
@@ -68,6 +69,10 @@ class Model(WholeModel):
         """Return batches of tokens and next tokens."""
         dataset = TensorDataset(sequences()[:, :-1], sequences()[:, 1:])
         return DataLoader(dataset, BATCH_SIZE, shuffle=True, drop_last=True)
+
+    def val_dataloader(self) -> DataLoader[Any]:
+        """Return the training batches, since only the time of a validation matters."""
+        return self.train_dataloader()
 
     def configure_optimizers(self) -> Any:
         """Return AdamW and the cosine schedule."""
@@ -99,19 +104,63 @@ class Clock(Callback):
         self.readings.append((time.perf_counter(), time.process_time(), read(INTERFACE).num_bytes))
 
 
-def time_steps(strategy: Strategy, num_steps: int) -> dict[str, float]:
-    """Train on this rank, and return the means over the ranks."""
-    trainer = Trainer(
+class Pauses(Callback):
+    """Times the validation, and a checkpoint at its end, where ``ModelCheckpoint`` saves."""
+
+    def __init__(self) -> None:
+        self.seconds: dict[str, float] = {}
+        self._start = 0.0
+
+    def on_train_batch_end(self, trainer: Trainer, *_: Any) -> None:
+        """Start the clock after each step; the strategy averages before the hooks of validation."""
+        dist.barrier()
+        self._start = time.perf_counter()
+
+    def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Stop the clock, and save."""
+        self._stop("validation")
+        with tempfile.TemporaryDirectory() as folder:
+            trainer.save_checkpoint(Path(folder, "last.ckpt"))
+            self._stop("checkpoint")
+
+    def _stop(self, name: str) -> None:
+        dist.barrier()
+        now = time.perf_counter()
+        self.seconds[name] = round(now - self._start, 2)
+        self._start = now
+
+
+def time_pauses(strategy: Strategy) -> dict[str, float]:
+    """Validate one batch and save, one step after Local SGD's first round."""
+    pauses = Pauses()
+    trainer = _trainer(
+        strategy,
+        pauses,
+        max_steps=FIRST_STEPS + 2,
+        val_check_interval=FIRST_STEPS + 1,
+        limit_val_batches=1,
+    )
+    trainer.fit(Model())
+    return pauses.seconds
+
+
+def _trainer(strategy: Strategy, callback: Callback, **limits: Any) -> Trainer:
+    return Trainer(
         accelerator="cpu",
         devices=1,
         num_nodes=NUM_HOSTS,
         strategy=strategy,
-        max_steps=FIRST_STEPS + num_steps,
         gradient_clip_val=1.0,
-        limit_val_batches=0,
-        callbacks=[clock := Clock()],
+        callbacks=[callback],
         barebones=True,
+        **limits,
     )
+
+
+def time_steps(strategy: Strategy, num_steps: int) -> dict[str, float]:
+    """Train on this rank, and return the means over the ranks."""
+    clock = Clock()
+    trainer = _trainer(strategy, clock, max_steps=FIRST_STEPS + num_steps, limit_val_batches=0)
     trainer.fit(Model())
     readings = torch.tensor(clock.readings, dtype=torch.float64)
     dist.all_reduce(readings)
@@ -147,7 +196,8 @@ def main(file: Path, num_steps: int) -> None:
     rank = int(os.environ["RANK"])
     os.sched_setaffinity(0, [sorted(os.sched_getaffinity(0))[rank]])
     timings = {name: time_steps(make(), num_steps) for name, make in CONTENDERS.items()}
-    results = {"mbit_per_second": bandwidth(), "timings": timings}
+    pauses = {name: time_pauses(CONTENDERS[name]()) for name in ("DDP", LOCAL_SGD)}
+    results = {"mbit_per_second": bandwidth(), "timings": timings, "pauses": pauses}
     if rank == 0:
         file.write_text(json.dumps(results), encoding="utf-8")
 

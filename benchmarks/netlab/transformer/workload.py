@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
-from pydoc_data.topics import topics
 from typing import Any
 
 import torch
 from lightning.pytorch import LightningModule
 from torch import Tensor, nn
+
+from lightning_sgd.study.data import read_reference
 
 NUM_HOSTS, RANKS_PER_HOST = 2, 2
 CONTEXT, HEAD_SIZE = 32, 64
@@ -36,9 +37,7 @@ class Settings:
 @cache
 def sequences() -> tuple[Tensor, Tensor]:
     """Return disjoint training and validation sequences of ``CONTEXT + 1`` bytes, in a fixed random order."""
-    # The manual repeats some sections, which would put validation text into the training set.
-    paragraphs = dict.fromkeys(x for name in sorted(topics) for x in topics[name].split("\n\n"))
-    text = torch.tensor(list("\n\n".join(paragraphs).encode()))
+    text = torch.tensor(list(read_reference()))
     rows = text.unfold(0, CONTEXT + 1, CONTEXT + 1)
     rows = rows[torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))]
     return rows[NUM_VALIDATION:], rows[:NUM_VALIDATION]

@@ -10,14 +10,10 @@ overrides:
 methods:
   DDP:
     overrides: {trainer.strategy: ddp_fork}
-    tune: &rates {optimizer.lr: [0.01, 0.03, 0.1]}
-  Local SGD:
-    control: DDP
-    overrides:
-      trainer.strategy:
-        class_path: LocalSGDStrategy
-        init_args: {period: 8, start_method: fork}
-    tune: *rates
+    tune: {optimizer.lr: [0.01, 0.03, 0.1]}
+  Local SGD: {like: DDP, control: DDP, overrides: {trainer.strategy: local_sgd_fork}}
+  Overlap-Local-SGD: {like: DDP, control: DDP, overrides: {trainer.strategy: overlap_local_sgd_fork}}
+  Gossip-PGA: {like: DDP, control: DDP, overrides: {trainer.strategy: gossip_pga_fork}}
   Local SGD every 32 steps:
     control: DDP
     overrides:
@@ -32,20 +28,6 @@ methods:
         class_path: LocalSGDStrategy
         init_args: {period: 32, outer_optimizer: nesterov, start_method: fork}
     tune: *lower
-  Overlap-Local-SGD:
-    control: DDP
-    overrides:
-      trainer.strategy:
-        class_path: OverlapLocalSGDStrategy
-        init_args: {period: 2, lr_compensation: true, start_method: fork}
-    tune: *rates
-  Gossip-PGA:
-    control: DDP
-    overrides:
-      trainer.strategy:
-        class_path: GossipPGAStrategy
-        init_args: {start_method: fork}
-    tune: *rates
   Stochastic-Sign:
     control: DDP
     overrides:
@@ -80,19 +62,15 @@ methods:
           start_method: fork
       optimizer.lr: 0.01
     tune: {trainer.strategy.outer_optimizer.momentum: [0.5, 0.7, 0.9]}
-  Local SGD with drift correction:
-    {like: Local SGD, overrides: &corrected {trainer.strategy.drift_correction: true}, control: DDP}
-  Gossip-PGA with drift correction: {like: Gossip-PGA, overrides: *corrected, control: DDP}
 
   DDP, skewed: {like: DDP, overrides: &skewed {data.partition_skew: 0.8}, tune: *lower}
-  Local SGD, skewed: &retuned {like: Local SGD, overrides: *skewed, tune: *lower, control: "DDP, skewed"}
-  Local SGD every 32 steps, skewed: {<<: *retuned, like: Local SGD every 32 steps}
-  DiLoCo, skewed: {<<: *retuned, like: DiLoCo}
-  Overlap-Local-SGD, skewed: {<<: *retuned, like: Overlap-Local-SGD, tune: *rates}
-  Gossip-PGA, skewed: {<<: *retuned, like: Gossip-PGA, tune: *rates}
-  Stochastic-Sign, skewed: {<<: *retuned, like: Stochastic-Sign, tune: {optimizer.lr: [0.0003, 0.001, 0.003]}}
+  Stochastic-Sign, skewed:
+    like: Stochastic-Sign
+    control: DDP, skewed
+    overrides: *skewed
+    tune: {optimizer.lr: [0.0003, 0.001, 0.003]}
   Stochastic-Sign with feedback, skewed:
-    {<<: *retuned, like: Stochastic-Sign with feedback, tune: &lowest {optimizer.lr: [0.001, 0.003, 0.01]}}
-  One-shot averaging, skewed: {<<: *retuned, like: One-shot averaging, tune: *lowest}
-  Local SGD with drift correction, skewed: {<<: *retuned, like: Local SGD with drift correction}
-  Gossip-PGA with drift correction, skewed: {<<: *retuned, like: Gossip-PGA with drift correction, tune: *rates}
+    like: Stochastic-Sign with feedback
+    control: DDP, skewed
+    overrides: *skewed
+    tune: {optimizer.lr: [0.001, 0.003, 0.01]}

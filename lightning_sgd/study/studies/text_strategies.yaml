@@ -18,12 +18,6 @@ methods:
       trainer.strategy:
         class_path: lightning_sgd.study._power_sgd._PowerSGD
         init_args: {start_method: fork}
-  Local SGD, int2, compensated:
+  local_sgd_int2:
     control: DDP
     overrides: {trainer.strategy: local_sgd_int2_fork}
-  Local SGD, int1, compensated:
-    control: DDP
-    overrides:
-      trainer.strategy:
-        class_path: LocalSGDStrategy
-        init_args: {period: 4, compression: int1, lr_compensation: true, start_method: fork}
