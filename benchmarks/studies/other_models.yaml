@@ -146,3 +146,23 @@ methods:
     overrides: &eight_factorization {trainer.devices: 8, data.batch_size: 32}
   Factorization, 8 ranks; local_sgd_int2:
     {like: Factorization; local_sgd_int2, control: Factorization; DDP, overrides: *eight_factorization}
+
+  # Where a gap exceeds 2%: what the compensation contributes, and whether 70% of the learning rate helps.
+  MLP; uncompensated:
+    like: MLP; DDP
+    control: MLP; DDP
+    overrides: &uncompensated
+      trainer.strategy: {class_path: LocalSGDStrategy, init_args: {lr_compensation: false, start_method: fork}}
+  Factorization; uncompensated: {like: Factorization; DDP, control: Factorization; DDP, overrides: *uncompensated}
+  MLP; overlap_local_sgd, lower rate:
+    {like: MLP; overlap_local_sgd, control: MLP; DDP, overrides: {optimizer.lr: 0.0056}}
+  Factorization; overlap_local_sgd, lower rate:
+    {like: Factorization; overlap_local_sgd, control: Factorization; DDP, overrides: {optimizer.lr: 0.028}}
+  Factorization, 8 ranks; local_sgd, lower rate:
+    {like: "Factorization, 8 ranks; local_sgd", control: Factorization; DDP, overrides: {optimizer.lr: 0.028}}
+  # The name local_sgd_int2 has period 4 on any number of ranks. This has the default period, which is 2 here.
+  MLP, 8 ranks; int2:
+    like: MLP, 8 ranks; local_sgd
+    control: MLP; DDP
+    overrides:
+      trainer.strategy: {class_path: LocalSGDStrategy, init_args: {compression: int2, start_method: fork}}
