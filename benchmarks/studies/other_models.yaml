@@ -147,7 +147,7 @@ methods:
   Factorization, 8 ranks; local_sgd_int2:
     {like: Factorization; local_sgd_int2, control: Factorization; DDP, overrides: *eight_factorization}
 
-  # Where a gap exceeds 2%: what the compensation contributes, and whether 70% of the learning rate helps.
+  # Where a gap exceeds 2%: what the compensation contributes, and whether 0.7 or 1.4 times the learning rate helps.
   MLP; uncompensated:
     like: MLP; DDP
     control: MLP; DDP
@@ -160,6 +160,8 @@ methods:
     {like: Factorization; overlap_local_sgd, control: Factorization; DDP, overrides: {optimizer.lr: 0.028}}
   Factorization, 8 ranks; local_sgd, lower rate:
     {like: "Factorization, 8 ranks; local_sgd", control: Factorization; DDP, overrides: {optimizer.lr: 0.028}}
+  Factorization, 8 ranks; local_sgd, higher rate:
+    {like: "Factorization, 8 ranks; local_sgd", control: Factorization; DDP, overrides: {optimizer.lr: 0.056}}
   # The name local_sgd_int2 has period 4 on any number of ranks. This has the default period, which is 2 here.
   MLP, 8 ranks; int2:
     like: MLP, 8 ranks; local_sgd

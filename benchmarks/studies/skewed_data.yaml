@@ -64,3 +64,15 @@ methods:
   GRU; overlap_local_sgd: {like: GRU; DDP, control: GRU; DDP, overrides: *overlap_local_sgd}
   GRU; byzantine: {like: GRU; DDP, control: GRU; DDP, overrides: *byzantine}
   GRU; uncorrected: {like: GRU; DDP, control: GRU; DDP, overrides: *uncorrected}
+
+  # Where a gap exceeds 5%: how much of it arises before the correction begins.
+  GRU; local_sgd, from the start:
+    like: GRU; DDP
+    control: GRU; DDP
+    overrides:
+      trainer.strategy: {class_path: LocalSGDStrategy, init_args: {drift_correction: true, start_method: fork}}
+  GRU; overlap_local_sgd, from the start:
+    like: GRU; DDP
+    control: GRU; DDP
+    overrides:
+      trainer.strategy: {class_path: OverlapLocalSGDStrategy, init_args: {drift_correction: true, start_method: fork}}
