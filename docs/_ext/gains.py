@@ -16,15 +16,13 @@ HEADER = ("Method", "Control", "MLP", "CNN", "Text", "Otherwise")
 WORKLOADS = ("mlp", "cnn", "text")
 STRATEGIES = {
     "Local SGD": "local_sgd",
-    "Local SGD with drift correction": "local_sgd",
     "DiLoCo": "local_sgd",
     "Overlap-Local-SGD": "overlap_local_sgd",
     "Gossip-PGA": "gossip_pga",
-    "Gossip-PGA with drift correction": "gossip_pga",
     "Stochastic-Sign with feedback": "stochastic_sign",
 }
 TEXT_STRATEGIES = {
-    "Local SGD, int2, compensated": "[`local_sgd_int2`](methods/local_sgd.md#language-models), untuned",
+    "local_sgd_int2": "[`local_sgd_int2`](methods/local_sgd.md#language-models), untuned",
     "DDP with PowerSGD": "[torch's PowerSGD hook, rank 4](evidence.md#strategies-on-text)",
 }
 
@@ -116,10 +114,9 @@ def _priority(results: Results) -> list[str]:
 def _strategies(results: Results) -> Iterator[list[str]]:
     for method, key in STRATEGIES.items():
         fewer = of_study("DDP", "bytes_per_step") / of_study(method, "bytes_per_step")
-        skewed = results.points("strategies", f"{method}, skewed")
         yield [
             *(_link(method, key), "DDP", results.points("strategies", method), "–", "–"),
-            f"{results('strategies', fewer):.2g}× fewer bytes; {skewed} on skewed data",
+            f"{results('strategies', fewer):.2g}× fewer bytes",
         ]
     for method, link in TEXT_STRATEGIES.items():
         points = _signed(results("text_strategies", gain(method, "DDP", "test accuracy")))

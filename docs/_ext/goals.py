@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
 import skewed_data
-from few_bits import percent, ratios
 from gains import Results
+from strategy_losses import fewer_bytes, loss_extent
 
 from lightning_sgd._claims.record import gain, of_study, worst_attack
 
@@ -124,48 +124,44 @@ def _rare_cases(file: Path) -> Goal:
 
 
 def _network(folder: Path, results: Results) -> Iterator[Goal]:
-    def fewer(method: str) -> str:
-        ratio = of_study("DDP", "bytes_per_step") / of_study(method, "bytes_per_step")
-        return f"{results('strategies', ratio):.0f}× fewer bytes than DDP"
-
-    def loses(method: str) -> str:
-        return results.points("strategies", method).removeprefix("−")
-
     def seconds(name: str) -> float:
         return float(column(folder / "netlab_text.md", "100 Mbit/s, 20 ms", name)[0].split()[0])
 
-    ours, ddp, peer = map(seconds, ("Local SGD, int2", "DDP", "DDP with PowerSGD, rank 16"))
-    losses, sent = ratios(results, "int2"), ratios(results, "int2", "bytes_per_step").values()
+    def gap(setting: str) -> str:
+        return f"[{loss_extent(results, setting)}](evidence.md#choosing-a-strategy)"
+
+    name = "local_sgd_int2"
+    ours, ddp, peer = map(seconds, (name, "DDP", "DDP with PowerSGD, rank 16"))
     sooner = f"[{ddp / ours:.1f}× sooner](evidence.md#time-to-ddps-loss)"
-    fewer_bytes = f"{1 / max(sent):.0f} to {1 / min(sent):.0f}× fewer bytes"
-    extent = f"{percent(min(losses.values()))} to {percent(max(losses.values()))}"
-    gap = f"[{extent}](evidence.md#few-bits-on-seven-models)"
     method = "measured time per step, multiplied by the steps that two seeds needed"
+    pauses = json.loads((folder / "netlab_text.json").read_text(encoding="utf-8"))
+    pauses = pauses["100 Mbit/s, 20 ms"]["pauses"]
+    added = sum(pauses[name].values()) - sum(pauses["DDP"].values())
+    pause = f"A validation with a checkpoint can take {added:.0f} s longer than under DDP"
     yield Goal(
         "Train over a slow network",
         "[`local_sgd_int2`](methods/local_sgd.md#language-models)",
-        f"{fewer_bytes}. Fine-tuning 21M weights of distilgpt2 on two CPU hosts at 100 Mbit/s and 20 ms reaches "
-        f"DDP's loss {sooner}, and {peer / ours:.1f}× sooner than PowerSGD at rank 16 ({method})",
-        f"The test loss differs from DDP's by {gap} on {len(losses)} models (equal steps, four ranks, IID data)",
+        f"{fewer_bytes(results, name)} fewer bytes. Fine-tuning 21M weights of distilgpt2 on two CPU hosts at "
+        f"100 Mbit/s and 20 ms reaches DDP's loss {sooner}, and {peer / ours:.1f}× sooner than PowerSGD at rank 16 "
+        f"({method})",
+        f"The test loss differs from DDP's by {gap(name)} on five models (equal steps, four ranks, IID data). {pause}",
         "**Slow network.** On two hosts with a link of 100 Mbit/s and 20 ms, the quick start's strategy fine-tunes 21M "
-        f"weights of distilgpt2 to DDP's loss {sooner} than DDP ({method}). The cost is a test loss that differs from "
-        f"DDP's by {gap} at equal steps, on {len(losses)} models with four ranks and IID data.",
+        f"weights of distilgpt2 to DDP's loss in {ours:.0f} s, {sooner} than DDP ({method}). {pause}. At equal steps, "
+        f"the test loss differs from DDP's by {gap(name)}, on five small models with four ranks and IID data.",
     )
-    plain, corrected = "MLP; int2, compensated", "MLP; int2, compensated, drift correction"
+    mlp, gru = skewed_data.losses(results, name)
     yield Goal(
         "The same, if ranks hold different classes (skewed data)",
         "The same, which [corrects the drift](methods/local_sgd.md#skewed-data) by itself",
-        f"{1 / skewed_data.ratio(results, corrected, 'bytes_per_step'):.0f}× fewer bytes than DDP",
-        f"Loss [{percent(skewed_data.ratio(results, corrected))}](evidence.md#skewed-data) against DDP's on an "
-        f"MLP with the correction from the start, and {percent(skewed_data.ratio(results, plain))} without it, "
-        "but far more on a GRU; 8 bytes of memory per parameter",
+        f"{skewed_data.fewer_bytes(results, f'MLP; {name}')} fewer bytes than DDP",
+        f"Loss [{mlp}](evidence.md#skewed-data) against DDP's on an MLP, and {gru} on a GRU; "
+        "8 more bytes of memory per parameter",
     )
     yield Goal(
-        "The same, uncompressed, for an MLP",
-        "[`LocalSGDStrategy`](methods/local_sgd.md), at its defaults",
-        f"{fewer('Local SGD')}, on four ranks",
-        f"{loses('Local SGD')} points of accuracy; "
-        f"{loses('Local SGD, skewed')} on skewed data without the correction",
+        "The same, uncompressed",
+        "[`local_sgd`](methods/local_sgd.md)",
+        f"{fewer_bytes(results, 'local_sgd')} fewer bytes than DDP, on four ranks",
+        f"Loss {gap('local_sgd')} against DDP's on IID data",
     )
 
 

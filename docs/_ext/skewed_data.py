@@ -1,44 +1,55 @@
-"""The loss of Local SGD with ``int2`` on skewed data, with and without its two corrections."""
+"""The loss and bytes of the strategies on skewed data, and the step at which they began to correct the drift."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from few_bits import percent
-
-from lightning_sgd._claims.record import of_study
+from strategy_losses import factor, percent, ratio
 
 if TYPE_CHECKING:
     from gains import Results
 
 STUDY = "skewed_data"
+MODELS = ("MLP", "GRU")
 HEADER = (
-    "`lr_compensation`",
-    "`drift_correction`",
-    "MLP, learning rate 0.008",
-    "MLP, learning rate 0.016",
-    "CNN",
-    "Fewer bytes, MLP",
+    "Strategy",
+    *MODELS,
+    "Fewer bytes: MLP, GRU",
+    "Corrected from step: MLP",
+    "Corrected from step: GRU",
 )
-SETTINGS = {
-    "int2": ("off", "off"),
-    "int2, compensated": ("on", "off"),
-    "int2, drift correction": ("off", "on"),
-    "int2, compensated, drift correction": ("on", "on"),
+STRATEGIES = {
+    "local_sgd": "local_sgd",
+    "local_sgd_int2": "local_sgd_int2",
+    "overlap_local_sgd": "overlap_local_sgd",
+    "gossip_pga": "gossip_pga",
+    "byzantine": "byzantine",
+    "uncorrected": "LocalSGDStrategy(drift_correction=False)",
 }
+"""The name, by the setting's name in the study."""
 
 
-def ratio(results: Results, method: str, key: str = "test") -> float:
-    """Return the mean of a field over that of the method's control."""
-    control = next(x["control"] for x in results.studies[STUDY]["runs"] if x["method"] == method)
-    return results(STUDY, of_study(method, key) / of_study(control, key))
+def losses(results: Results, setting: str) -> list[str]:
+    """Format the gap to DDP's loss on each model."""
+    return [percent(ratio(results, STUDY, f"{model}; {setting}")) for model in MODELS]
+
+
+def fewer_bytes(results: Results, method: str) -> str:
+    """Format the factor by which a method sends less than DDP."""
+    return factor(1 / ratio(results, STUDY, method, "bytes_per_step")) + "×"
+
+
+def _starts(results: Results, method: str) -> str:
+    runs = results.studies[STUDY]["runs"]
+    steps = (run["corrected from step"] for run in runs if run["method"] == method)
+    return ", ".join(f"{step:.0f}" for step in steps if step is not None) or "–"
 
 
 def rows(results: Results) -> Iterator[list[str]]:
-    """Yield a row per setting."""
-    for setting, switches in SETTINGS.items():
-        under_sgd = setting.replace(", compensated", "")  # which has no effect there
-        methods = f"MLP; {setting}", f"MLP at 0.016; {setting}", f"CNN; {under_sgd}"
-        losses = (percent(ratio(results, method)) for method in methods)
-        yield [*switches, *losses, f"{1 / ratio(results, methods[0], 'bytes_per_step'):.0f}×"]
+    """Yield a row per strategy."""
+    for setting, name in STRATEGIES.items():
+        methods = [f"{model}; {setting}" for model in MODELS]
+        fewer = ", ".join(fewer_bytes(results, method) for method in methods)
+        starts = (_starts(results, method) for method in methods)
+        yield [f"`{name}`", *losses(results, setting), fewer, *starts]

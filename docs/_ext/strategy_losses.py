@@ -1,15 +1,16 @@
-"""The loss of each headline strategy relative to DDP's: one table, and the sentence that leads each card."""
+"""The loss of each strategy relative to DDP's: the tables of ``evidence.md``, and the sentence that leads each card."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from few_bits import percent, ratios
+from lightning_sgd._claims.record import of_study
 
 if TYPE_CHECKING:
     from gains import Results
 
+STUDY = "other_models"
 MODELS = {
     "CNN": "a CNN",
     "LSTM": "an LSTM",
@@ -19,52 +20,86 @@ MODELS = {
 }
 HEADER = ("Strategy", *MODELS, "Fewer bytes")
 STRATEGIES = {
-    "int2": ("local_sgd_int2", "local_sgd"),
-    "overlap, int2": ("overlap_local_sgd_int2", "overlap_local_sgd"),
-    "overlap": (
-        'OverlapLocalSGDStrategy(outer_optimizer="average", lr_compensation=False)',
-        "overlap_local_sgd",
-    ),
-    "gossip, compensated": ("gossip_pga", "gossip_pga"),
-    "gossip": ("GossipPGAStrategy(lr_compensation=False)", "gossip_pga"),
-    "Byzantine": ('ByzantineStrategy("filter", num_byzantine=1)', "byzantine"),
+    "local_sgd": ("local_sgd", "local_sgd"),
+    "local_sgd_int2": ("local_sgd_int2", "local_sgd"),
+    "overlap_local_sgd": ("overlap_local_sgd", "overlap_local_sgd"),
+    "overlap_local_sgd_int2": ("overlap_local_sgd_int2", "overlap_local_sgd"),
+    "gossip_pga": ("gossip_pga", "gossip_pga"),
+    "byzantine": ("byzantine", "byzantine"),
+    "int1": ('LocalSGDStrategy(compression="int1")', "local_sgd"),
+    "anchor": ('OverlapLocalSGDStrategy(outer_optimizer="average")', "overlap_local_sgd"),
+    "filter": ('ByzantineStrategy("filter")', "byzantine"),
 }
 """The name and the card, by the setting's name in the study."""
 CARDS = tuple(dict.fromkeys(card for _, card in STRATEGIES.values()))
+EIGHT_HEADER = ("Strategy", "Period", "MLP", "Factorization")
+EIGHT_RANKS = {
+    "local_sgd": ("`local_sgd`", "2"),
+    "local_sgd_int2": ("`local_sgd_int2`", "4"),
+}
 
 
-def _ratios(results: Results, setting: str, key: str = "test") -> dict[str, float]:
-    # The compensation has no effect under SGD, so the study runs only the setting without it there.
-    found = ratios(results, setting.removesuffix(", compensated"), key)
-    found |= ratios(results, setting, key)
-    return {model: found[model] for model in MODELS}
+def percent(ratio: float) -> str:
+    """Format a ratio as a relative difference."""
+    difference = round(ratio - 1, 3) + 0.0  # no minus sign before a zero
+    return f"{difference:+.1%}".replace("-", "−")
+
+
+def ratio(results: Results, study: str, method: str, key: str = "test") -> float:
+    """Return the mean of a field over that of the method's control."""
+    control = next(x["control"] for x in results.studies[study]["runs"] if x["method"] == method)
+    return results(study, of_study(method, key) / of_study(control, key))
+
+
+def ratios(results: Results, setting: str, key: str = "test") -> dict[str, float]:
+    """Return :func:`ratio` for each model."""
+    return {model: ratio(results, STUDY, f"{model}; {setting}", key) for model in MODELS}
+
+
+def loss_extent(results: Results, setting: str) -> str:
+    """Format the lowest and the highest gap over the models."""
+    losses = ratios(results, setting).values()
+    return f"{percent(min(losses))} to {percent(max(losses))}"
+
+
+def fewer_bytes(results: Results, setting: str) -> str:
+    """Format the range of factors by which a setting sends less than DDP."""
+    sent = ratios(results, setting, "bytes_per_step").values()
+    ends = dict.fromkeys(factor(1 / x) for x in (max(sent), min(sent)))
+    return " to ".join(ends) + "×"
+
+
+def factor(value: float) -> str:
+    """Format a factor with one decimal, or with none from ten on."""
+    return f"{value:.1f}" if value < 10 else f"{value:.0f}"
 
 
 def rows(results: Results) -> Iterator[list[str]]:
     """Yield a row per strategy, with its worst model in bold."""
     for setting, (name, card) in STRATEGIES.items():
-        losses = _ratios(results, setting).values()
+        losses = ratios(results, setting).values()
         cells = (f"**{percent(x)}**" if x == max(losses) else percent(x) for x in losses)
-        sent = _ratios(results, setting, "bytes_per_step").values()
-        fewer = dict.fromkeys(f"{1 / x:.2g}" for x in (max(sent), min(sent)))
-        yield [f"[`{name}`](methods/{card}.md)", *cells, " to ".join(fewer) + "×"]
+        yield [f"[`{name}`](methods/{card}.md)", *cells, fewer_bytes(results, setting)]
+
+
+def eight_rows(results: Results) -> Iterator[list[str]]:
+    """Yield a row per strategy that ran on eight ranks."""
+    for setting, titles in EIGHT_RANKS.items():
+        methods = (f"{model}, 8 ranks; {setting}" for model in EIGHT_HEADER[2:])
+        yield [*titles, *(percent(ratio(results, STUDY, method)) for method in methods)]
 
 
 def lead(results: Results, card: str) -> str:
     """Give the range and the worst model of each of a card's settings."""
-    lines = []
-    for setting, (name, own_card) in STRATEGIES.items():
-        if own_card == card:
-            losses = _ratios(results, setting)
-            worst = max(losses, key=losses.__getitem__)
-            extent = f"{percent(min(losses.values()))} to {percent(losses[worst])}"
-            lines.append(
-                f"- `{name}`: **{extent}**. The model with the largest gap is {MODELS[worst]}."
-            )
     conditions = (
         "This is the test loss relative to DDP's on [five small models](../evidence.md#choosing-a-strategy), "
         "with four ranks, IID data, equal steps and DDP's learning rate:"
     )
-    if card != "byzantine":
-        conditions = conditions.removesuffix(":") + ', measured with `optimizer_state="keep"`:'
-    return "\n".join([conditions, "", *lines])
+    lines = [conditions, ""]
+    for setting, (name, own_card) in STRATEGIES.items():
+        if own_card == card:
+            losses = ratios(results, setting)
+            worst = MODELS[max(losses, key=losses.__getitem__)]
+            extent = loss_extent(results, setting)
+            lines.append(f"- `{name}`: **{extent}**. The model with the largest gap is {worst}.")
+    return "\n".join(lines)

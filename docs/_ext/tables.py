@@ -27,7 +27,6 @@ from lightning_sgd._run.metric_keys import DUPLICATE_KEYS
 from lightning_sgd.catalogue import CATALOGUE, GROUPS, Group, Method, find, plugins
 
 sys.path.insert(0, str(Path(__file__).parent))  # the tests load this file by its path
-import few_bits
 import gains
 import goals
 import papers
@@ -370,7 +369,9 @@ GENERATED: Mapping[str, Callable[[], str]] = {
     "claims": lambda: claims(DOCS / "results"),
     "combinations": lambda: with_strategies(_tested(), COMBINATIONS),
     "compatibility": lambda: compatibility(_tested()),
-    "few_bits": lambda: table(few_bits.HEADER, few_bits.rows(gains.Results(DOCS / "results"))),
+    "eight_ranks": lambda: table(
+        strategy_losses.EIGHT_HEADER, strategy_losses.eight_rows(gains.Results(DOCS / "results"))
+    ),
     "gains": lambda: table(gains.HEADER, gains.rows(DOCS / "results")),
     "gallery": gallery,
     "goals": lambda: table(goals.HEADER, goals.rows(DOCS / "results")),
