@@ -136,6 +136,8 @@ def train(method: str, lr: float, seed: int, num_steps: int, data: Sequence[Imag
         strategy = LocalSGDStrategy(
             PERIOD,
             outer_optimizer="nesterov",
+            optimizer_state="keep",  # as in DiLoCo's paper
+            drift_correction=False,
             sigterm_every_n_batches=0,
             start_method=START_METHOD,
             timeout=timedelta(minutes=2),

@@ -132,7 +132,9 @@ def candidates(periods: Sequence[int]) -> dict[str, Callable[..., Strategy]]:
     for h in periods:
         found[f"Local SGD, H = {h}"] = partial(LocalSGDStrategy, h)
     for h in periods:
-        found[f"Overlap-Local-SGD, τ = {h}"] = partial(OverlapLocalSGDStrategy, h)
+        found[f"Overlap-Local-SGD, τ = {h}"] = partial(
+            OverlapLocalSGDStrategy, h, outer_optimizer="average", lr_compensation=False
+        )
     found["gossip, one peer"] = partial(GossipPGAStrategy, "one_peer_exponential", None)
     found["Gossip-PGA, one peer, H = 6"] = partial(GossipPGAStrategy, "one_peer_exponential", 6)
     return found

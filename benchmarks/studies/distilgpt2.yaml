@@ -1,4 +1,4 @@
-# Loss against bytes on four ranks, on a pretrained model of width 768. Local SGD takes DDP's learning rate.
+# The learning rates of DDP and PowerSGD for distilgpt2_schedules.yaml, and their losses at equal steps on four ranks.
 config: ../../lightning_sgd/study/workloads/text.yaml
 validation_metric: val/loss
 test_metric: test/loss
@@ -30,7 +30,3 @@ methods:
     control: DDP
     like: DDP with PowerSGD, rank 8
     overrides: {trainer.strategy.rank: 4}
-  local_sgd_int2:
-    control: DDP
-    like: DDP
-    overrides: {trainer.strategy: local_sgd_int2_fork}

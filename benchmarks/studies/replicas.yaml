@@ -19,6 +19,10 @@ methods:
       trainer.strategy:
         class_path: LocalSGDStrategy
         init_args: {period: 8, compression: int2, start_method: fork}
+  4 replicas, period 4, int1:
+    control: DDP
+    like: 4 replicas, period 8
+    overrides: {trainer.strategy.period: 4, trainer.strategy.compression: int1}
   4 replicas, period 8, int1:
     control: DDP
     like: 4 replicas, period 8

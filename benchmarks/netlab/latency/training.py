@@ -23,15 +23,13 @@ GLOBAL_BATCH_SIZE = 128
 NUM_VALIDATION = 5000
 WARM_UP = 12
 """Steps that are not timed: a multiple of all periods."""
-GOSSIP = "`gossip_pga_compensated`"
+GOSSIP = "`gossip_pga`"
 LOCAL_SGD = "`local_sgd_int2`"
 CONTENDERS: dict[str, Callable[[], Strategy]] = {
     "No communication": partial(LocalSGDStrategy, period=None),
     "DDP": DDPStrategy,
-    GOSSIP: partial(StrategyRegistry.get, "gossip_pga_compensated"),
-    "The same with `order: overlap`": partial(
-        GossipPGAStrategy, lr_compensation=True, order="overlap"
-    ),
+    GOSSIP: partial(StrategyRegistry.get, "gossip_pga"),
+    "The same with `order: overlap`": partial(GossipPGAStrategy, order="overlap"),
     LOCAL_SGD: partial(StrategyRegistry.get, "local_sgd_int2"),
     "`overlap_local_sgd_int2`": partial(StrategyRegistry.get, "overlap_local_sgd_int2"),
 }

@@ -46,7 +46,7 @@ def main() -> None:
     """Measure on each link, and write the tables."""
     parser = argument_parser(__doc__, output=RESULTS)
     parser.add_argument("--links", nargs="+", choices=LINKS, default=list(LINKS))
-    parser.add_argument("--rounds", type=int, default=4, help="of four steps each")
+    parser.add_argument("--rounds", type=int, default=3, help="of four steps each")
     parser.add_argument("--study", type=Path, default=RESULTS / "study_distilgpt2_schedules.json")
     parser.add_argument("--time-limit", type=float, default=1800.0, help="seconds for each link")
     args = parser.parse_args()

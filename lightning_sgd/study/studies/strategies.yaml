@@ -1,4 +1,5 @@
 # Accuracy against bytes on four ranks, with IID data and with 80 % of each rank's data assigned by label.
+# The averaging methods are those of their papers, without this package's additions.
 config: ../workloads/mlp.yaml
 overrides:
   model.hidden_sizes: [128]
@@ -11,22 +12,20 @@ methods:
   DDP:
     overrides: {trainer.strategy: ddp_fork}
     tune: {optimizer.lr: [0.01, 0.03, 0.1]}
-  Local SGD: {like: DDP, control: DDP, overrides: {trainer.strategy: local_sgd_fork}}
-  Overlap-Local-SGD: {like: DDP, control: DDP, overrides: {trainer.strategy: overlap_local_sgd_fork}}
-  Gossip-PGA: {like: DDP, control: DDP, overrides: {trainer.strategy: gossip_pga_fork}}
   Local SGD every 32 steps:
     control: DDP
     overrides:
       trainer.strategy:
         class_path: LocalSGDStrategy
-        init_args: {period: 32, start_method: fork}
+        init_args: &published
+          {period: 32, optimizer_state: keep, lr_compensation: false, drift_correction: false, start_method: fork}
     tune: &lower {optimizer.lr: [0.003, 0.01, 0.03]}
   DiLoCo:
     control: DDP
     overrides:
       trainer.strategy:
         class_path: LocalSGDStrategy
-        init_args: {period: 32, outer_optimizer: nesterov, start_method: fork}
+        init_args: {<<: *published, outer_optimizer: nesterov}
     tune: *lower
   Stochastic-Sign:
     control: DDP
@@ -49,7 +48,7 @@ methods:
     overrides:
       trainer.strategy:
         class_path: LocalSGDStrategy
-        init_args: {period: 384, start_method: fork}
+        init_args: {<<: *published, period: 384}
     tune: *lower
   DiLoCo with less momentum:
     control: DDP
@@ -57,20 +56,16 @@ methods:
       trainer.strategy:
         class_path: LocalSGDStrategy
         init_args:
-          period: 32
+          <<: *published
           outer_optimizer: {class_path: torch.optim.SGD, init_args: {lr: 1.0, nesterov: true}}
-          start_method: fork
       optimizer.lr: 0.01
     tune: {trainer.strategy.outer_optimizer.momentum: [0.5, 0.7, 0.9]}
 
   DDP, skewed: {like: DDP, overrides: &skewed {data.partition_skew: 0.8}, tune: *lower}
-  Stochastic-Sign, skewed:
-    like: Stochastic-Sign
-    control: DDP, skewed
-    overrides: *skewed
-    tune: {optimizer.lr: [0.0003, 0.001, 0.003]}
+  Local SGD every 32 steps, skewed: &retuned
+    {like: Local SGD every 32 steps, overrides: *skewed, tune: *lower, control: "DDP, skewed"}
+  DiLoCo, skewed: {<<: *retuned, like: DiLoCo}
+  Stochastic-Sign, skewed: {<<: *retuned, like: Stochastic-Sign, tune: {optimizer.lr: [0.0003, 0.001, 0.003]}}
   Stochastic-Sign with feedback, skewed:
-    like: Stochastic-Sign with feedback
-    control: DDP, skewed
-    overrides: *skewed
-    tune: {optimizer.lr: [0.001, 0.003, 0.01]}
+    {<<: *retuned, like: Stochastic-Sign with feedback, tune: &lowest {optimizer.lr: [0.001, 0.003, 0.01]}}
+  One-shot averaging, skewed: {<<: *retuned, like: One-shot averaging, tune: *lowest}
