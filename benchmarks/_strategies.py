@@ -22,8 +22,6 @@ DEFAULTS: dict[str, Callable[[], Strategy]] = {
 }
 """The registered names, without arguments."""
 VARIANTS: dict[str, Callable[[], Strategy]] = {
-    "Local SGD, `int4`": partial(LocalSGDStrategy, compression="int4"),
-    "Local SGD, `int1`": partial(LocalSGDStrategy, compression="int1"),
     "Local SGD, `int2`, drift corrected": partial(
         LocalSGDStrategy, compression="int2", drift_correction=True
     ),

@@ -36,6 +36,7 @@ from torch.utils._pytree import tree_leaves
 
 from benchmarks._shared import argument_parser, command, publish, silence, table_head
 from benchmarks._strategies import DEFAULTS, VARIANTS
+from lightning_sgd import LocalSGDStrategy
 from lightning_sgd._tensors import devices
 from lightning_sgd.functional.distributed import lr_compensation, quantization, skew
 from lightning_sgd.strategies._averaging.rounds import Round, RoundSettings
@@ -97,9 +98,13 @@ CYCLES = {
     "Stochastic-Sign, error feedback": 1,
 }
 """Other strategies match their second moments every 16 steps."""
+FORMATS = {
+    f"Local SGD, `{name}`": partial(LocalSGDStrategy, compression=name) for name in ("int4", "int1")
+}
+STRATEGIES = {**DEFAULTS, **FORMATS, **VARIANTS}
 SETTINGS = {
     "DDP": Setting(simulation.DDP),
-    **{name: Setting(make, CYCLES.get(name, 16)) for name, make in (DEFAULTS | VARIANTS).items()},
+    **{name: Setting(make, CYCLES.get(name, 16)) for name, make in STRATEGIES.items()},
 }
 
 

@@ -95,6 +95,8 @@ class Measure(Callback):
     def on_train_batch_end(self, trainer: Trainer, *_: Any) -> None:
         """Save while there are gradients."""
         if trainer.global_step == NUM_STEPS:
+            # Only before the first save, whose mapped files would count toward the peak.
+            self.training = resident("VmHWM") - resident("RssFile")
             self.save(trainer)
 
     def on_validation_end(self, trainer: Trainer, *_: Any) -> None:
@@ -104,7 +106,6 @@ class Measure(Callback):
 
     def save(self, trainer: Trainer) -> None:
         """Save under a thread that polls: the system's peak would count the mapped files too."""
-        self.training = max(self.training, resident("VmHWM") - resident("RssFile"))
         is_done = Event()
 
         def poll() -> None:
@@ -117,7 +118,6 @@ class Measure(Callback):
         self.seconds = max(self.seconds, time.perf_counter() - begin)
         is_done.set()
         thread.join()
-        reset_peak()
 
 
 def run_rank(rank: int, name: str, width: int, path: Path, results: Any) -> None:
@@ -130,7 +130,8 @@ def run_rank(rank: int, name: str, width: int, path: Path, results: Any) -> None
         devices=int(os.environ["WORLD_SIZE"]),
         strategy=STRATEGIES[name](),
         max_steps=NUM_STEPS,
-        val_check_interval=NUM_STEPS,
+        val_check_interval=NUM_STEPS // 3,
+        check_val_every_n_epoch=None,
         limit_val_batches=1,
         callbacks=[peaks],
         barebones=True,
@@ -167,7 +168,7 @@ def measure(name: str, num_ranks: int, width: int) -> Peaks:
 def main() -> None:
     """Measure, and print the page."""
     parser = argument_parser(__doc__, output="FILE")
-    parser.add_argument("--width", type=int, default=1024)
+    parser.add_argument("--width", type=int, default=768)
     parser.add_argument("--num-ranks", type=int, default=4)
     parser.add_argument("--only", default="", help="a part of the rows to measure beside DDP")
     args = parser.parse_args()
@@ -187,7 +188,7 @@ def main() -> None:
     conditions = (
         f"Peak anonymous memory of rank 0 of {args.num_ranks} gloo ranks, in copies of the weights: "
         f"{4e-6 * DEPTH * args.width**2:.0f} MB in {DEPTH} layers, with fused AdamW. Weights, gradients and moments "
-        f"take 4 copies, and DDP's buckets 1. Each run takes {NUM_STEPS} steps, and validates between two rounds. "
+        f"take 4 copies, and DDP's buckets 1. Each run takes {NUM_STEPS} steps and three validations. "
         "*Saving* is the peak above that of training, polled every millisecond, of three single-file checkpoints: "
         "between two rounds, in validation and after `fit`. Its time is a multiple of DDP's, whose file holds one "
         "replica. FSDP2 shards over 2 ranks. One run each."

@@ -65,7 +65,7 @@ methods:
   GRU; byzantine: {like: GRU; DDP, control: GRU; DDP, overrides: *byzantine}
   GRU; uncorrected: {like: GRU; DDP, control: GRU; DDP, overrides: *uncorrected}
 
-  # Where a gap exceeds 5%: whether an earlier correction or a shorter period helps.
+  # Where a gap exceeds 5%: whether an earlier correction helps.
   GRU; local_sgd, from the start:
     like: GRU; DDP
     control: GRU; DDP
@@ -76,9 +76,3 @@ methods:
     control: GRU; DDP
     overrides:
       trainer.strategy: {class_path: OverlapLocalSGDStrategy, init_args: {drift_correction: true, start_method: fork}}
-  GRU; int2, period 2:
-    like: GRU; DDP
-    control: GRU; DDP
-    overrides:
-      trainer.strategy: {class_path: LocalSGDStrategy, init_args: {period: 2, compression: int2, start_method: fork}}
-      trainer.callbacks: *probe
