@@ -15,10 +15,7 @@ if TYPE_CHECKING:
 HEADER = ("Method", "Control", "MLP", "CNN", "Text", "Otherwise")
 WORKLOADS = ("mlp", "cnn", "text")
 STRATEGIES = {
-    "Local SGD": "local_sgd",
     "DiLoCo": "local_sgd",
-    "Overlap-Local-SGD": "overlap_local_sgd",
-    "Gossip-PGA": "gossip_pga",
     "Stochastic-Sign with feedback": "stochastic_sign",
 }
 TEXT_STRATEGIES = {
@@ -114,9 +111,10 @@ def _priority(results: Results) -> list[str]:
 def _strategies(results: Results) -> Iterator[list[str]]:
     for method, key in STRATEGIES.items():
         fewer = of_study("DDP", "bytes_per_step") / of_study(method, "bytes_per_step")
+        skewed = results.points("strategies", f"{method}, skewed")
         yield [
             *(_link(method, key), "DDP", results.points("strategies", method), "–", "–"),
-            f"{results('strategies', fewer):.2g}× fewer bytes",
+            f"{results('strategies', fewer):.2g}× fewer bytes; {skewed} on skewed data",
         ]
     for method, link in TEXT_STRATEGIES.items():
         points = _signed(results("text_strategies", gain(method, "DDP", "test accuracy")))

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 
 class Setting(NamedTuple):
-    """Rounds between replicas, with a compensated learning rate."""
+    """Rounds between replicas; all other arguments have their defaults."""
 
     num_replicas: int
     period: int
@@ -20,19 +20,19 @@ class Setting(NamedTuple):
 
 
 LOSS_GAPS: Mapping[Setting, float] = {
-    Setting(4, 4, "int2"): 0.010,
-    Setting(4, 4, "int1"): 0.015,
-    Setting(4, 8, "int2"): 0.025,
-    Setting(4, 8, "int1"): 0.033,
-    Setting(16, 2, "int1"): 0.0,
-    Setting(4, 4, "int2", overlaps=True): 0.008,
-    Setting(4, 8, "int1", overlaps=True): 0.064,
+    Setting(4, 4, "int2"): 0.015,
+    Setting(4, 4, "int1"): 0.008,
+    Setting(4, 8, "int2"): 0.027,
+    Setting(4, 8, "int1"): 0.040,
+    Setting(16, 2, "int1"): 0.007,
+    Setting(4, 4, "int2", overlaps=True): 0.014,
+    Setting(4, 8, "int1", overlaps=True): 0.053,
 }
-"""Relative excess over DDP's test loss at equal steps, of a small transformer: the first two have three seeds."""
+"""Relative excess over DDP's test loss at equal steps, of a small transformer: only the first has three seeds."""
 LOSS_RANGES: Mapping[str | None, tuple[float, float]] = {
-    None: (-0.018, 0.064),
-    "int2": (-0.015, 0.042),
-    "int1": (-0.019, 0.061),
+    None: (-0.034, 0.021),
+    "int2": (-0.031, 0.018),
+    "int1": (-0.031, 0.029),
 }
 """The lowest and the highest such excess over all models, for blocking rounds of 4 replicas at period 4."""
 MIN_REPLICAS, MAX_REPLICAS = 4, 16
@@ -43,12 +43,15 @@ STEPS_EXPONENT = 9.4
 """That model's steps grow with this power of the inverse loss: twice as many lower DDP's from 1.382 to 1.284."""
 
 KERNELS: Mapping[str | None, tuple[float, float]] = {
-    None: (64, 7.2),
-    "int4": (1520, 35.2),
-    "int2": (1912, 43.6),
-    "int1": (1864, 39.6),
+    None: (240, 9.2),
+    "int4": (1720, 37.6),
+    "int2": (2100, 46.0),
+    "int1": (2052, 42.0),
 }
-"""Launches and model sizes moved per round of a billion parameters. Other formats are charged like ``int4``."""
+"""Launches and model sizes moved per round of a billion parameters, with a quarter of a matching of the second moments.
+
+Other formats are charged like ``int4``.
+"""
 PLAIN_OVERHEAD, COMPRESSED_OVERHEAD = 3e-3, 5e-3
 """Seconds per exchange of even the smallest model, from ``benchmarks/round_overhead.py``; assumed for GPUs too."""
 DEVICES: Mapping[str, tuple[float, float]] = {"gpu": (8e-6, 1.5e12), "cpu": (0.0, 11e9)}
@@ -103,8 +106,8 @@ def encoding_seconds(num_parameters: float, compression: str | None, device: str
     """Return the time for which one exchange occupies the device: packing, quantizing, averaging and unpacking.
 
     Example:
-        >>> round(encoding_seconds(1e9, "int2", "gpu"), 4)  # 5 ms, 15 ms of launches, and 174 GB
-        0.1366
+        >>> round(encoding_seconds(1e9, "int2", "gpu"), 4)  # 5 ms, 17 ms of launches, and 184 GB
+        0.1445
     """
     launches, sizes = KERNELS.get(compression, KERNELS["int4"])
     per_launch, rate = DEVICES[device]

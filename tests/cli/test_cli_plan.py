@@ -122,13 +122,16 @@ def mean_gaps(root, study):
     return {name: round(total[name] / total[control] - 1, 3) for name, control in pairs}
 
 
-@pytest.mark.parametrize(("compression", "num_models"), [(None, 5), ("int2", 7), ("int1", 7)])
-def test_the_quoted_range_is_that_of_all_models(root, compression, num_models):
+@pytest.mark.parametrize(
+    ("compression", "setting", "num_models"),
+    [(None, "local_sgd", 5), ("int2", "local_sgd_int2", 6), ("int1", "int1", 5)],
+)
+def test_the_quoted_range_is_that_of_all_models(root, compression, setting, num_models):
     gaps = [
         gap
-        for study in ("text_strategies", "distilgpt2", "other_models")
+        for study in ("text_strategies", "other_models")
         for name, gap in mean_gaps(root, study).items()
-        if name.endswith((f"{compression}, compensated", f"; {compression or 'uncompressed'}"))
+        if name.split("; ")[-1] == setting and "8 ranks" not in name
     ]
     assert len(gaps) == num_models
     assert round_costs.LOSS_RANGES[compression] == (min(gaps), max(gaps))
@@ -149,14 +152,13 @@ def test_a_lucky_seed_makes_neither_one_bit_nor_overlap_free(setting, expected):
 def test_an_unmeasured_format_is_told_whose_range_it_gets(command, capsys):
     command("plan", *SLOW, "--samples", "4M", "--compression", "int4")
     printed = " ".join(capsys.readouterr().out.split())
-    assert "-1.8% to +6.4% (4 replicas, period 4, uncompressed, no overlap)" in printed
+    assert "-3.4% to +2.1% (4 replicas, period 4, uncompressed, no overlap)" in printed
 
 
 def test_the_tables_of_the_planner_are_the_measured_ones(root):
     results = root / "docs/results"
     ddp, *runs = json.loads((results / "study_replicas.json").read_text())["runs"]
-    text = mean_gaps(root, "text_strategies")
-    gaps = {(4, 4, x, False): text[f"Local SGD, {x}, compensated"] for x in ("int2", "int1")}
+    gaps = {(4, 4, "int2", False): mean_gaps(root, "text_strategies")["local_sgd_int2"]}
     for run in runs:
         name = run["method"]
         replicas, period = map(int, re.findall(r"\b\d+", name))
@@ -165,9 +167,10 @@ def test_the_tables_of_the_planner_are_the_measured_ones(root):
     assert gaps == round_costs.LOSS_GAPS
     longer = re.search(r"DDP \| (\S+)", (results / "study_text_strategies.md").read_text("utf-8"))
     assert (ddp["test"] / float(longer[1])) ** round_costs.STEPS_EXPONENT == pytest.approx(2, 0.01)
-    row = r"\| Local SGD, period (\d)(?:, (int\d))?(?:, compensated)? \| (\d+) \| (\S+)"
+    row = r"\| (?:`local_sgd_?|Local SGD, `)(int\d)?` \| (\d+) \| (\S+)"
     rows = re.findall(row, (results / "strategy_kernels.md").read_text("utf-8"))
-    counted = {name or None: (int(h) * int(x), int(h) * float(y)) for h, name, x, y in rows}
+    period = 4  # the default on the benchmark's two ranks
+    counted = {name or None: (period * int(x), period * float(y)) for name, x, y in rows}
     assert counted == round_costs.KERNELS
 
 
