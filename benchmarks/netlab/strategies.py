@@ -57,8 +57,12 @@ LINES: dict[str, Callable[[], Strategy]] = {
     "gossip, ring": ours("GossipPGAStrategy", topology="ring", period=None),
     "Gossip-PGA, H = 8": ours("GossipPGAStrategy", period=8),
     "Gossip-AGA": ours("GossipPGAStrategy", adaptive=True, period=4),
-    "Overlap Local-SGD, H = 2": ours("OverlapLocalSGDStrategy", period=2, outer_optimizer="average"),
-    "Overlap Local-SGD, H = 8": ours("OverlapLocalSGDStrategy", period=8, outer_optimizer="average"),
+    "Overlap Local-SGD, H = 2": ours(
+        "OverlapLocalSGDStrategy", period=2, outer_optimizer="average"
+    ),
+    "Overlap Local-SGD, H = 8": ours(
+        "OverlapLocalSGDStrategy", period=8, outer_optimizer="average"
+    ),
     **{
         f"DiLoCo, H = 32, {what}": ours(name, period=32, outer_optimizer="nesterov", **settings)
         for what, name, settings in (

@@ -21,7 +21,7 @@ class Setting(NamedTuple):
 
 LOSS_GAPS: Mapping[Setting, float] = {
     Setting(4, 4, "int2"): 0.015,
-    Setting(4, 4, "int1"): 0.008,
+    Setting(4, 4, "int1"): 0.009,
     Setting(4, 8, "int2"): 0.027,
     Setting(4, 8, "int1"): 0.040,
     Setting(16, 2, "int1"): 0.007,

@@ -191,7 +191,7 @@ def test_a_slow_ddp_run_ends_with_the_line_of_the_planner(run, plan):
     # A quarter of: two hops, 64 kB at 5 MB/s, and 5 + 3 ms of encoding.
     assert finding == (
         "CommunicationMonitor: communication slows DDP down: 300 ms per step, 67% of it waiting.\n"
-        "  For about 106 ms, plus validation and checkpoints (loss -1.5% to +4.2% in our runs), try:"
+        "  For about 107 ms, plus validation and checkpoints (loss -3.1% to +1.8% in our runs), try:"
     )
     assert line.endswith("}}  # local_sgd_int2")
     found = plan()

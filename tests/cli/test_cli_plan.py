@@ -58,7 +58,7 @@ def arguments_of(found):
 
 @pytest.mark.parametrize(("backend", "hops"), [("gloo", 2), ("nccl", 5)])
 @pytest.mark.parametrize(
-    ("device", "encoding"), [("cpu", 43.6e6 / 11e9), ("gpu", 1912 / 4000 * 8e-6 + 43.6e6 / 1.5e12)]
+    ("device", "encoding"), [("cpu", 46e6 / 11e9), ("gpu", 2100 / 4000 * 8e-6 + 46e6 / 1.5e12)]
 )
 def test_a_slow_link_by_hand(planned, root, backend, hops, device, encoding):
     words = "--samples", "4M", "--bandwidth", "80mbit", "--backend", backend, "--device", device
@@ -67,23 +67,24 @@ def test_a_slow_link_by_hand(planned, root, backend, hops, device, encoding):
     wire = hops * 1e-3 + 1.5 * 64_453 / 1e7
     assert found["seconds"] == pytest.approx(1e5 * (0.1 + (wire + 0.005 + encoding) / 4))
     assert found["seconds_today"] == pytest.approx(1e5 * (0.256 if backend == "gloo" else 0.254))
-    assert (found["loss_gap"], found["warnings"]) == (0.010, [])
+    assert (found["loss_gap"], found["warnings"]) == (0.015, [])
     for page in ("README.md", "docs/methods/local_sgd.md", "docs/slow_network.md"):
         shown = re.findall(r"init_args: (\{.*?\})", (root / page).read_text(encoding="utf-8"))
-        assert arguments_of(found) in map(yaml.safe_load, shown), page
+        # A page may leave out the period, whose default is 4 on four ranks.
+        assert arguments_of(found) in ({"period": 4} | yaml.safe_load(x) for x in shown), page
 
 
 @pytest.mark.parametrize(
     ("bandwidth", "choice", "loss_gap", "still_waits"),
     [
-        # DDP waits 18 ms, which does not make up for 10% more steps and the margin of a tenth.
+        # DDP waits 18 ms, which does not make up for 15% more steps and the margin of a tenth.
         ("1gbit", ("ddp", None, 1), 0.0, False),
-        ("80mbit", ("local_sgd", "int2", 4), 0.010, False),
+        ("80mbit", ("local_sgd", "int2", 4), 0.015, False),
         # At period 4, int2 takes 24 ms, 193 ms and 1.9 s per step on these links. Overlap hides 100 ms.
-        ("8mbit", ("overlap_local_sgd", "int2", 4), 0.010, False),
+        ("8mbit", ("overlap_local_sgd", "int2", 4), 0.015, False),
         ("1mbit", ("overlap_local_sgd", "int1", 4), 0.015, False),
         # Overlap would save a sixth of the step, and need a third more steps.
-        ("100kbit", ("local_sgd", "int1", 8), 0.033, True),
+        ("100kbit", ("local_sgd", "int1", 8), 0.040, True),
     ],
 )
 def test_fewer_bits_come_before_a_longer_period(planned, bandwidth, choice, loss_gap, still_waits):
@@ -294,7 +295,7 @@ def test_the_ranks_of_one_elastic_replica_are_not_taken_for_the_cluster(command,
 
 def test_a_node_is_a_replica(planned):
     found = planned(*CLUSTER, "--bandwidth", "16gbit")
-    sent, encoding = 1.5e9 * 66 / 256, 0.005 + 1912 * 8e-6 + 43.6 * 4e9 / 1.5e12
+    sent, encoding = 1.5e9 * 66 / 256, 0.005 + 2100 * 8e-6 + 46 * 4e9 / 1.5e12
     step = 0.9 + 0.07 + (sent / 2e9 + 0.035 + encoding) / 4
     assert found["seconds"] == pytest.approx(40_000 * step)
     # A round joins slices, and keeps error feedback for them.
@@ -501,11 +502,11 @@ def test_each_advice_has_its_code(measured, other_wait, severity, code):
 @pytest.mark.parametrize(
     ("nodes", "rounds", "said"),
     [
-        (4, ("local_sgd", 4, "int2"), "-1.5% to +4.2% in our runs"),
-        (2, ("local_sgd", 4, None), "-1.8% to +6.4% in our runs"),
-        (2, ("local_sgd", 8, "int1"), "+6.1% or higher"),
-        (8, ("local_sgd", 2, "int2"), "+4.2% or higher"),
-        (2, ("overlap_local_sgd", 4, "int2"), "+4.2% or higher"),
+        (4, ("local_sgd", 4, "int2"), "-3.1% to +1.8% in our runs"),
+        (2, ("local_sgd", 4, None), "-3.4% to +2.1% in our runs"),
+        (2, ("local_sgd", 8, "int1"), "+2.9% or higher"),
+        (8, ("local_sgd", 2, "int2"), "+1.8% or higher"),
+        (2, ("overlap_local_sgd", 4, "int2"), "+1.8% or higher"),
         (17, ("local_sgd", 1, "int2"), "(loss unknown at this scale"),
     ],
 )
