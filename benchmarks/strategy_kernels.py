@@ -98,10 +98,10 @@ CYCLES = {
     "Stochastic-Sign, error feedback": 1,
 }
 """Other strategies match their second moments every 16 steps."""
-FORMATS = {
+FORMATS: dict[str, Callable[[], Any]] = {
     f"Local SGD, `{name}`": partial(LocalSGDStrategy, compression=name) for name in ("int4", "int1")
 }
-STRATEGIES = {**DEFAULTS, **FORMATS, **VARIANTS}
+STRATEGIES = DEFAULTS | FORMATS | VARIANTS
 SETTINGS = {
     "DDP": Setting(simulation.DDP),
     **{name: Setting(make, CYCLES.get(name, 16)) for name, make in STRATEGIES.items()},
