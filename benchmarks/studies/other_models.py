@@ -16,13 +16,15 @@ NOISE = 0.3
 """Standard deviation of the noise in the synthetic targets. Its square is the lowest possible loss."""
 
 
-class _SmallImages(Classifier):
+class SmallImages(Classifier):
+    """A classifier of downscaled images."""
+
     def forward(self, inputs: Tensor) -> Tensor:
         """Classify Fashion-MNIST at 14 × 14 standardized pixels."""
         return super().forward((avg_pool2d(inputs, 2) - 0.29) / 0.33)
 
 
-class CNN(_SmallImages):
+class CNN(SmallImages):
     """Three batch-normalized convolutions and a linear layer."""
 
     def __init__(self) -> None:
@@ -33,7 +35,7 @@ class CNN(_SmallImages):
         super().__init__(net.extend([nn.Flatten(), nn.Linear(48 * 4 * 4, NUM_CLASSES)]))
 
 
-class MLP(_SmallImages):
+class MLP(SmallImages):
     """Two hidden layers of 128 units."""
 
     def __init__(self) -> None:

@@ -3,7 +3,7 @@
 from lightning.pytorch import Callback, LightningModule, Trainer
 from torch import Tensor, nn
 
-from benchmarks.studies.other_models import _SmallImages
+from benchmarks.studies.other_models import SmallImages
 from lightning_sgd._run.reporter import Reporter
 from lightning_sgd.study.models import NUM_CLASSES
 
@@ -20,7 +20,7 @@ class _RowReader(nn.Module):
         return logits
 
 
-class GRU(_SmallImages):
+class GRU(SmallImages):
     """One recurrent layer that reads an image two rows at a time."""
 
     def __init__(self) -> None:

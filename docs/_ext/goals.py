@@ -155,7 +155,7 @@ def _network(folder: Path, results: Results) -> Iterator[Goal]:
         "The same, which [corrects the drift](methods/local_sgd.md#skewed-data) by itself",
         f"{skewed_data.fewer_bytes(results, f'MLP; {name}')} fewer bytes than DDP",
         f"Loss [{mlp}](evidence.md#skewed-data) against DDP's on an MLP, and {gru} on a GRU; "
-        "8 more bytes of memory per parameter",
+        "about [three more copies](evidence.md#memory) of the weights in memory",
     )
     yield Goal(
         "The same, uncompressed",

@@ -68,10 +68,16 @@ def test_a_slow_link_by_hand(planned, root, backend, hops, device, encoding):
     assert found["seconds"] == pytest.approx(1e5 * (0.1 + (wire + 0.005 + encoding) / 4))
     assert found["seconds_today"] == pytest.approx(1e5 * (0.256 if backend == "gloo" else 0.254))
     assert (found["loss_gap"], found["warnings"]) == (0.015, [])
-    for page in ("README.md", "docs/methods/local_sgd.md", "docs/slow_network.md"):
+    assert arguments_of(found) == {"period": 4, "compression": "int2"}
+    # The first two pages leave out the period, so it must be the default on these four ranks.
+    assert round_costs.advised_periods(4)[0] == 4
+    for page, expected in (
+        ("README.md", {"compression": "int2"}),
+        ("docs/methods/local_sgd.md", {"compression": "int2"}),
+        ("docs/slow_network.md", arguments_of(found)),
+    ):
         shown = re.findall(r"init_args: (\{.*?\})", (root / page).read_text(encoding="utf-8"))
-        # A page may leave out the period, whose default is 4 on four ranks.
-        assert arguments_of(found) in ({"period": 4} | yaml.safe_load(x) for x in shown), page
+        assert expected in map(yaml.safe_load, shown), page
 
 
 @pytest.mark.parametrize(
