@@ -6,13 +6,13 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-import torch
 from lightning.pytorch import Trainer
 
 from lightning_sgd._inputs.validation import warn_no_effect
 from lightning_sgd._run._message import detail
 from lightning_sgd._run.length import num_training_epochs
 from lightning_sgd._run.log import logger_names
+from lightning_sgd.callbacks._monitoring.batch_norms import batch_norms
 from lightning_sgd.sampling import PrioritySampler
 
 
@@ -31,8 +31,8 @@ def describe_start(trainer: Trainer, sampler: PrioritySampler, settings: Mapping
         )
     ranks = sampler.num_replicas
     exchange = f"{8 * size} bytes gathered per batch, " if ranks > 1 else ""
-    layers = trainer.lightning_module.modules()
-    norms = any(isinstance(layer, torch.nn.modules.batchnorm._BatchNorm) for layer in layers)
+    is_biased = selection is not None or settings["beta"] < 1 or beta_end not in (None, 1)
+    norms = is_biased and bool(batch_norms(trainer.lightning_module))
     bias = "batch norm statistics are biased towards hard samples; " if norms else ""
     rest = f": {what}; {exchange}{bias}values go to {logger_names(trainer)}."
     printed = "; this biases batch norm statistics." if norms else "."

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from collections.abc import Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
@@ -36,6 +37,8 @@ from lightning_sgd.callbacks.priority_sampling.report import STEM, draw_prioriti
 from lightning_sgd.callbacks.priority_sampling.rescore import refreshed_scores
 from lightning_sgd.callbacks.priority_sampling.run import PriorityRun
 from lightning_sgd.callbacks.priority_sampling.settings import (
+    STORED_DEFAULTS,
+    automatic_mix,
     check_group_size,
     check_settings,
     expect_equal_sizes,
@@ -65,8 +68,9 @@ class PrioritySampling(Reporter, TrainerCallback):
 
     Sample i of N has a score :math:`s_i`, measured when it was last trained on. It is drawn with probability
     :math:`p_i = (1 - \lambda)\,v_i / \sum v + \lambda / N`, where :math:`v_i = (s_i + \epsilon)^\alpha`, and its loss
-    is multiplied by :math:`w_i = (N p_i)^{-\beta}`. With ``beta=1`` the gradient is unbiased, however old the scores;
-    with less, hard samples take larger steps, which shortens runs that are limited by the learning rate.
+    is multiplied by :math:`w_i = (N p_i)^{-\beta}`. By default β is 1: the gradient is unbiased, however old the
+    scores, and the statistics of batch normalization are weighted too. With less, hard samples take larger steps, which
+    can shorten a run, but inflates the predicted probabilities of rare events.
     The first ``warmup_epochs`` are uniform and give every sample a score.
 
     The callback replaces the sampler of the training data loader, and needs no change to ``training_step``. Calls of
@@ -98,10 +102,11 @@ class PrioritySampling(Reporter, TrainerCallback):
             with respect to the last linear layer. ``loss``. ``loss_per_token``: mean over the labels that are not
             ignored; use it for text, where the other scores grow with length. ``grad_norm``: exact, with one backward
             pass per sample. ``rho``: loss minus ``irreducible_losses``. Or a function of batch and outputs.
-        beta: 1 for an unbiased gradient, 0 for no weights [β].
+        beta: 1 for an unbiased model, 0 for no weights [β]. ``auto`` is 1, or the value in the checkpoint that a run
+            resumes from.
         beta_end: Anneal β linearly from ``beta`` to this value over the run.
-        uniform_mix: Fraction of draws that are uniform; weights are at most its −β-th power [λ]. With ``beta: 1`` and a
-            large learning rate take 0.5 or more.
+        uniform_mix: Fraction of draws that are uniform; weights are at most its −β-th power [λ]. ``auto`` is 0.5 if β
+            is 1 and otherwise 0.3, or the value in the checkpoint.
         alpha: Exponent of the scores [α]; 0.5 to 0.7 for losses.
         offset: Offset added to every score, relative to the mean score [ε].
         order: ``proportional`` to the score, by ``rank``, or the ``top`` scores alone; the latter two change once per
@@ -133,7 +138,7 @@ class PrioritySampling(Reporter, TrainerCallback):
 
     Example:
         >>> from lightning.pytorch import Trainer
-        >>> trainer = Trainer(callbacks=[PrioritySampling(beta=0.5)], logger=False)
+        >>> trainer = Trainer(callbacks=[PrioritySampling()], logger=False)
 
     Reference:
         Tian Zhou, Lixin Gao. Distributed Framework for Accelerating Training of Deep Learning Models through
@@ -154,9 +159,9 @@ class PrioritySampling(Reporter, TrainerCallback):
     def __init__(
         self,
         score: ScoreName | ScoreFunction = "grad_norm_bound",
-        beta: float = 0.5,
+        beta: float | Literal["auto"] = "auto",
         beta_end: float | None = None,
-        uniform_mix: float = 0.3,
+        uniform_mix: float | Literal["auto"] = "auto",
         alpha: float = 1.0,
         offset: float = 1e-3,
         order: Order = "proportional",
@@ -176,7 +181,9 @@ class PrioritySampling(Reporter, TrainerCallback):
         draw_every_n_batches: int = 1,
     ) -> None:
         self.score, self.weight_norm, self.selection = score, weight_norm, selection
-        self.beta, self.beta_end, self.pressure_end = beta, beta_end, pressure_end
+        self.beta_end, self.pressure_end = beta_end, pressure_end
+        given = {"beta": beta, "uniform_mix": uniform_mix}
+        self._automatic = [name for name, value in given.items() if value == "auto"]
         self.refresh_every_n_epochs = refresh_every_n_epochs
         self.irreducible_losses = irreducible_losses
         self.seed, self.save_figure = seed, save_figure
@@ -195,16 +202,17 @@ class PrioritySampling(Reporter, TrainerCallback):
             "pressure": pressure,
             "top": top,
         }
+        self.beta: Any = beta
+        self._choose({})
         checked = {name: value for name, value in self.settings.items() if name != "stratified"}
         check_sampler_settings(draw_every_n_batches=draw_every_n_batches, **checked)
         check_settings(self._everything())
-        warn_of_settings(self._everything())
+        warn_of_settings(self._everything(), self._stated())
         name = score if isinstance(score, str) else score.__name__
         rule = None if selection is None else type(selection).__name__
         # Computed once, because Lightning asks for it in every hook.
-        self._state_key = make_state_key(
-            self, score=name, beta=self.beta, selection=rule, seed=self.seed, **self.settings
-        )
+        identity = {"score": name, "beta": beta, "selection": rule, "seed": seed}
+        self._state_key = make_state_key(self, **identity | self.settings | self._stated())
         self.run: PriorityRun | None = None
         self._arrived: deque[BatchRows] = deque()
         self._patches = Patches()
@@ -240,6 +248,7 @@ class PrioritySampling(Reporter, TrainerCallback):
         if stage != "fit":
             return
         self.run, self._restored, self._warned, self._told_at = None, None, False, -1
+        self._choose({})
         callbacks: list[Callback] = trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
         self._is_passive = self is not next(c for c in callbacks if isinstance(c, PrioritySampling))
         if self._is_passive:
@@ -403,7 +412,9 @@ class PrioritySampling(Reporter, TrainerCallback):
         """Return scores, prefetched draws, generators and history."""
         if self._is_passive:
             return {"is_passive": True}
-        state = dict(self._restored or {}) if self.run is None else self.run.state_dict()
+        state = dict(self._restored or {})
+        if self.run is not None:
+            state = {**self.run.state_dict(), "choices": self._choices()}
         return state | (
             {"preprocessing": sorted(self._preprocessing)} if self._preprocessing else {}
         )
@@ -412,8 +423,12 @@ class PrioritySampling(Reporter, TrainerCallback):
         """Restore the state, or keep it until the data loader is known."""
         self._restored = dict(state_dict) if "sampler" in state_dict else None
         self._preprocessing.update(state_dict.get("preprocessing", ()))
+        if self._restored:
+            self._choose(self._restored.get("choices", STORED_DEFAULTS))
         if self.run is not None and self._restored:
             self.run.load_state_dict(self._restored)
+            if self.run.has_made_sampler and self.selection is None:
+                self.run.sampler.table.uniform_mix = self.settings["uniform_mix"]
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave out what belongs to one training."""
@@ -427,6 +442,20 @@ class PrioritySampling(Reporter, TrainerCallback):
         names = "score", "beta", "beta_end", "weight_norm", "pressure_end", "selection"
         more = "refresh_every_n_epochs", "irreducible_losses", "draw_every_n_batches"
         return {**self.settings, **{name: getattr(self, name) for name in (*names, *more)}}
+
+    def _choose(self, stored: Mapping[str, float]) -> None:
+        """Set the arguments that are ``auto``, to the choices of a checkpoint if there are any."""
+        if "beta" in self._automatic:
+            self.beta = stored.get("beta", 1.0)
+        if "uniform_mix" in self._automatic:
+            self.settings["uniform_mix"] = stored.get("uniform_mix", automatic_mix(self.beta))
+
+    def _choices(self) -> dict[str, float]:
+        return {"beta": self.beta, "uniform_mix": self.settings["uniform_mix"]}
+
+    def _stated(self) -> dict[str, float]:
+        """Return β and λ as the state key has them, where they do not depend on a checkpoint."""
+        return self._choices() | {name: STORED_DEFAULTS[name] for name in self._automatic}
 
     def _release(self) -> None:
         self._patches.remove()
@@ -468,8 +497,11 @@ class PrioritySampling(Reporter, TrainerCallback):
     ) -> PriorityDataLoader:
         """Return the user's loader with a priority sampler; called again whenever Lightning reloads it."""
         ranks = trainer.distributed_sampler_kwargs or {"num_replicas": 1, "rank": 0}
+        has_made_sampler = False
 
         def make(dataset: Any, batch_size: int, drop_last: bool) -> PrioritySampler:
+            nonlocal has_made_sampler
+            has_made_sampler = True
             run, self._is_data_checked = self.run, False
             if run is not None and run.sampler.num_in_dataset == len(dataset):
                 run.resize(batch_size, drop_last)
@@ -497,6 +529,7 @@ class PrioritySampling(Reporter, TrainerCallback):
         self._arrived = found.arrived
         if self.run is None or found.priorities is not self.run.sampler:
             self.run = self._begin(trainer, pl_module, found.priorities)
+        self.run.has_made_sampler = has_made_sampler
         self.run.is_ragged = found.collate_fn is not default_collate or has_transfer_hooks(trainer)
         return found
 

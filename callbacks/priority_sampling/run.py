@@ -15,6 +15,7 @@ from lightning.pytorch import LightningModule
 from torch import Tensor
 
 from lightning_sgd._capture.batch_rows import UNKNOWN, BatchRows
+from lightning_sgd._capture.batch_statistics import WeightedStatistics
 from lightning_sgd._capture.loss_checks import Problem
 from lightning_sgd._capture.loss_listener import LossListener
 from lightning_sgd._capture.loss_recorder import LOSS_SCORES, NeedsGraph, ScoreFunction, ScoreName
@@ -23,11 +24,19 @@ from lightning_sgd._capture.step_scores import StepScores
 from lightning_sgd._capture.torch_internals import capture_obstacle
 from lightning_sgd._capture.transfer import BatchTransfer
 from lightning_sgd._inputs.validation import warn_at_user_line
-from lightning_sgd._run.finding import Finding, capitalized, diverged, with_advice, with_details
+from lightning_sgd._run.finding import (
+    Finding,
+    capitalized,
+    diverged,
+    with_advice,
+    with_caveat,
+    with_details,
+)
 from lightning_sgd._tensors.batches import clone_batch
 from lightning_sgd._tensors.devices import to_host
 from lightning_sgd._tensors.distributed import gather_numbers
 from lightning_sgd._tensors.samples import num_samples
+from lightning_sgd.callbacks._monitoring.batch_norms import batch_norms, is_frozen
 from lightning_sgd.callbacks._monitoring.origins import assuming_random_labels, describe_classes
 from lightning_sgd.callbacks.priority_sampling.borrowed import side_effect_free_eval
 from lightning_sgd.callbacks.priority_sampling.candidates import check_selectable, take_candidates
@@ -73,6 +82,8 @@ class PriorityRun:
         self.transfer = BatchTransfer("PrioritySampling")
         self.fingerprint: Fingerprint = {}
         """Identifies the data that the scores belong to."""
+        self.has_made_sampler = False
+        """False if the user's loader has brought the sampler, with settings of its own."""
         self.is_ragged = False
         """Whether batches may hold lists with one entry per sample."""
         self.exchanges_every_batch = False
@@ -100,6 +111,8 @@ class PriorityRun:
         self._labels_are_comparable = False
         self._numbers = torch.zeros(0)
         self._selects = False
+        self._weights_statistics = False
+        self._unweighted_norms: list[str] | None = None  # of the first step that weights statistics
         self._needs_graph = score == "grad_norm"
 
     # A batch.
@@ -127,6 +140,8 @@ class PriorityRun:
         num_drawn = draw.indices.numel() // sampler.num_replicas
         self._rows = self.transfer.take() or (rows or BatchRows(0)).for_draw(num_drawn)
         self._weights = self._weights_of(draw, beta, norm)
+        # A lower β asks for speed at the price of bias, and keeps torch's faster kernel.
+        self._weights_statistics = beta == 1 and not draw.is_uniform
         if self.selection is not None:
             # Not the number of rows, which a `collate_fn` may change on one rank alone.
             self._selects = self.selection.is_due(progress, self.num_batches, num_drawn)
@@ -147,7 +162,16 @@ class PriorityRun:
         if self.selection is not None:
             return self._selected_step(step, trial, batch, num_rows)
         weights = self._own_weights()
-        found, output = self.listener.run(step, batch, self._rows, weights)
+        statistics = None
+        if weights is not None and self._weights_statistics:
+            statistics = WeightedStatistics(weights)
+        found, output = self.listener.run(step, batch, self._rows, weights, statistics=statistics)
+        if statistics is not None and self._unweighted_norms is None:
+            self._unweighted_norms = [
+                name
+                for name, layer in batch_norms(self.module).items()
+                if not (is_frozen(layer) or statistics.has_updated(layer.running_mean))
+            ]
         self._scores, self._gradients = self._scores_or_raise(found, num_rows), found.gradients
         return output
 
@@ -318,6 +342,10 @@ class PriorityRun:
         finding = self._judge_draws()
         if divergence := self.find_divergence():
             return [with_details(divergence, capitalized(finding.summary))]
+        if names := self._unweighted_norms:
+            others = f" and {len(names) - 1} more" if len(names) > 1 else ""
+            caveat = f"The batch statistics of `{names[0]}`{others} describe the drawn samples, not the data set."
+            finding = with_caveat(finding, caveat)
         table = self.sampler.table
         classes = torch.from_numpy(self.classes)
         scores = self.token_losses

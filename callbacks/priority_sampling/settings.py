@@ -23,21 +23,26 @@ from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._tensors.distributed import gather_numbers
 from lightning_sgd.functional.sampling.priority_sampling import WeightNorm
 
+STORED_DEFAULTS = {"beta": 0.5, "uniform_mix": 0.3}
+"""What ``auto`` stands for in a state key, and in a checkpoint of 0.7.0 or earlier, which stores no choice."""
 _SAFE_MIX = 0.3
 _AT_LEAST_ONE = {
     "refresh_every_n_epochs": "Omit it for the default.",
     "pressure_end": "1 ends with uniform draws.",
 }
 _WITHOUT_SELECTION = {
-    "beta": 0.5,
     "beta_end": None,
-    "uniform_mix": 0.3,
     "alpha": 1.0,
     "order": "proportional",
     "pressure_end": None,
     "weight_norm": "none",
 }
 """Settings that a selection overrides, with their defaults."""
+
+
+def automatic_mix(beta: float) -> float:
+    """Return the default of ``uniform_mix``. Unbiased weights reach its inverse, so they need a larger one."""
+    return 0.5 if beta == 1 else _SAFE_MIX
 
 
 def check_settings(given: Mapping[str, Any]) -> None:
@@ -86,11 +91,16 @@ def may_save_on_one_rank(trainer: Trainer) -> bool:
     )
 
 
-def warn_of_settings(given: Mapping[str, Any]) -> None:
-    """Warn of settings that change nothing, and of such that may diverge."""
+def warn_of_settings(given: Mapping[str, Any], stated: Mapping[str, float]) -> None:
+    """Warn of settings that change nothing, and of such that may diverge.
+
+    Args:
+        stated: β and λ, with ``STORED_DEFAULTS`` in place of ``auto``.
+    """
     mix, beta = given["uniform_mix"], max(given["beta"], given["beta_end"] or 0.0)
     if given["selection"] is not None:
         idle = [name for name, default in _WITHOUT_SELECTION.items() if given[name] != default]
+        idle += [name for name, default in STORED_DEFAULTS.items() if stated[name] != default]
         if idle:
             warn_no_effect(f"`selection` draws uniformly, so {', '.join(idle)} has no effect.")
     elif mix == 1 or (given["alpha"] == 0 and given["order"] == "proportional"):

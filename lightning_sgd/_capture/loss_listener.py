@@ -15,6 +15,7 @@ from torch.utils.checkpoint import CheckpointFunction, checkpoint
 
 from lightning_sgd._capture import torch_internals as internals
 from lightning_sgd._capture.batch_rows import BatchRows
+from lightning_sgd._capture.batch_statistics import WeightedStatistics
 from lightning_sgd._capture.loss_checks import LossChecks, Problem
 from lightning_sgd._capture.loss_formula import Formula, next_order
 from lightning_sgd._capture.loss_recorder import (
@@ -165,6 +166,7 @@ class LossListener:
         rows: BatchRows,
         weights: Tensor | None = None,
         is_trial: bool = False,
+        statistics: WeightedStatistics | None = None,
     ) -> tuple[StepScores, Any]:
         """Run ``step(batch)``, and return its scores and its output. A trial has no backward pass."""
         trainer, score, logged = self.module.trainer, self._score, self._logged or frozenset()
@@ -195,7 +197,8 @@ class LossListener:
             if is_manual:
                 patches.wrap(trainer.strategy, "backward", backward)
             self._unfinished = recorder if score is None else None
-            with recording(recorder), LossInterceptor(recorder, finish if is_manual else None):
+            interceptor = LossInterceptor(recorder, finish if is_manual else None, statistics)
+            with recording(recorder), interceptor:
                 output = step(batch)
             self._unfinished = None
         if not is_manual or (is_trial and not found.has_loss):

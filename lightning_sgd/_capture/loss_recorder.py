@@ -17,6 +17,7 @@ from torch.overrides import TorchFunctionMode
 
 from lightning_sgd._capture import torch_internals as internals
 from lightning_sgd._capture.batch_rows import UNKNOWN, BatchRows
+from lightning_sgd._capture.batch_statistics import WeightedStatistics
 from lightning_sgd._capture.loss_formula import Denominator, Kind, Term, Weighted
 from lightning_sgd._capture.loss_graph import is_of_parameters
 from lightning_sgd._capture.owners import TensorTable
@@ -529,12 +530,17 @@ class LossInterceptor(TorchFunctionMode):
 
     Args:
         before_backward: Called with a loss whose ``backward`` the step calls itself.
+        statistics: Weights the statistics of batch normalization.
     """
 
     def __init__(
-        self, recorder: LossRecorder, before_backward: Callable[[Tensor], None] | None = None
+        self,
+        recorder: LossRecorder,
+        before_backward: Callable[[Tensor], None] | None = None,
+        statistics: WeightedStatistics | None = None,
     ) -> None:
         super().__init__()
+        self.statistics = statistics
         self.recorder, self.before_backward = recorder, before_backward
         # Compiled code is guarded by what it reads, so it reads only what repeats in every step.
         self.only_observes, self._has_left_graph = recorder.only_observes, False
@@ -575,13 +581,21 @@ class LossInterceptor(TorchFunctionMode):
         elif func is _LINEAR_CROSS_ENTROPY and set(types) <= {Tensor}:
             return self._linear_cross_entropy(func, types, args, kwargs)
         else:
-            if func is Tensor.backward and self.before_backward is not None:
-                self.before_backward(args[0])
-            self.recorder.note_hooks()
-            result = self.recorder.trace.call(func, args, kwargs)
+            result = self._traced(func, args, kwargs)
         if self.notes_linear and func is functional.linear:
             self.recorder.note_linear(args, kwargs, result)
         return result
+
+    def _traced(
+        self, func: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]
+    ) -> Any:
+        """Call a function that is no loss."""
+        if func is Tensor.backward and self.before_backward is not None:
+            self.before_backward(args[0])
+        if func is functional.batch_norm and self.statistics is not None:
+            func, kwargs = self.statistics.redirect(args, kwargs, self.recorder.trace.owners)
+        self.recorder.note_hooks()
+        return self.recorder.trace.call(func, args, kwargs)
 
     def _linear_cross_entropy(
         self, func: Callable[..., Any], types: Sequence[type], args: tuple[Any, ...], kwargs: Any

@@ -36,6 +36,7 @@ from lightning_sgd.callbacks.byzantine_monitor import ByzantineMonitor
 from lightning_sgd.callbacks.communication_monitor.communication_monitor import CommunicationMonitor
 from lightning_sgd.callbacks.hard_sample_monitor.hard_sample_monitor import HardSampleMonitor
 from lightning_sgd.callbacks.hard_sample_monitor.table import SampleTable
+from lightning_sgd.callbacks.priority_sampling.priority_sampling import PrioritySampling
 from lightning_sgd.callbacks.rank_monitor.collapse import CollapseJudge
 from lightning_sgd.callbacks.rank_monitor.dead_units import DeadUnitJudge
 from lightning_sgd.callbacks.rank_monitor.features import FeatureTracker
@@ -193,6 +194,7 @@ DEFAULTS: dict[type, dict[str, Default]] = {
     Monitor: {"_has_spoken": False, "_warning": ""},
     NoiseRecorder: {"_can_draw": _fixed_source},
     NormHistory: {"peaks": lambda _: {}},
+    PrioritySampling: {"_automatic": lambda _: []},
     RankMonitor: {
         "measure_features": True,
         "_early_stops": lambda _: [],
