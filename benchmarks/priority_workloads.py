@@ -34,7 +34,11 @@ from lightning_sgd.study.summary import as_markdown, first_reached
 
 NUM_TRAIN, NUM_VAL, BATCH_SIZE, NUM_SEEDS = 12_800, 5_000, 128, 3
 NUM_TIMED_ROUNDS, NUM_TIMED_STEPS = 9, 64
-SHUFFLING, PRIORITY = "Shuffling", "PrioritySampling"
+SHUFFLING = "Shuffling"
+PRIORITIES: dict[str, dict[str, Any]] = {
+    "PrioritySampling": {},
+    "PrioritySampling, `beta: 0.5`": {"beta": 0.5},
+}
 Split = tuple[Tensor, Tensor]
 
 
@@ -207,13 +211,12 @@ def fit(
         is_subset = bool((weights == 0).any())  # shuffled, not drawn with replacement
         num_samples = int(weights.count_nonzero())
         order = {"sampler": WeightedRandomSampler(weights.tolist(), num_samples, not is_subset)}
-    priority = PrioritySampling(
-        seed=seed, warmup_epochs=warmup_epochs, draw_every_n_batches=8, save_figure=False
-    )
+    settings = {"seed": seed, "warmup_epochs": warmup_epochs, **PRIORITIES.get(sampler, {})}
+    priority = PrioritySampling(draw_every_n_batches=8, save_figure=False, **settings)
     trainer = Trainer(
         accelerator="cpu",
         max_steps=steps,
-        callbacks=[priority] if sampler == PRIORITY else [],
+        callbacks=[priority] if sampler in PRIORITIES else [],
         limit_val_batches=0,
         logger=False,
         enable_checkpointing=False,
@@ -268,7 +271,7 @@ class Runs:
 
 def compare(runs: Runs) -> Iterator[list[str]]:
     """Yield a row per sampler and length, with the speed-up over the shuffled run of equal final accuracy."""
-    lengths, others = runs.workload.lengths, [PRIORITY, *runs.workload.controls]
+    lengths, others = runs.workload.lengths, [*PRIORITIES, *runs.workload.controls]
     lr = runs.workload.lr
     curve: list[tuple[float, float, float]] = []
     costs = relative_step_times(runs.workload, [SHUFFLING, *others])
