@@ -40,14 +40,14 @@ class UniformEnd(PrioritySampling):
 
 SAMPLERS: dict[str, Callable[..., Callback]] = {
     "Shuffling": lambda **_: Callback(),
-    "`PrioritySampling`": PrioritySampling,
+    "PrioritySampling": PrioritySampling,
     # Only a β of exactly 1 weights the statistics.
     "The same, with unweighted statistics": lambda **rest: PrioritySampling(
         beta=1 - 1e-9, uniform_mix=0.5, **rest
     ),
-    "`beta: 0.5`": lambda **rest: PrioritySampling(beta=0.5, **rest),
-    "`beta: 0.5`, rising to 1": lambda **rest: PrioritySampling(beta=0.5, beta_end=1.0, **rest),
-    "`beta: 0.5`, last quarter uniform": lambda **rest: UniformEnd(beta=0.5, **rest),
+    "β = 0.5": lambda **rest: PrioritySampling(beta=0.5, **rest),
+    "β = 0.5, rising to 1": lambda **rest: PrioritySampling(beta=0.5, beta_end=1.0, **rest),
+    "β = 0.5, last quarter uniform": lambda **rest: UniformEnd(beta=0.5, **rest),
 }
 
 

@@ -37,7 +37,7 @@ NUM_TIMED_ROUNDS, NUM_TIMED_STEPS = 9, 64
 SHUFFLING = "Shuffling"
 PRIORITIES: dict[str, dict[str, Any]] = {
     "PrioritySampling": {},
-    "PrioritySampling, `beta: 0.5`": {"beta": 0.5},
+    "PrioritySampling, β = 0.5": {"beta": 0.5},
 }
 Split = tuple[Tensor, Tensor]
 
