@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sized
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Sized
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, NamedTuple
 
 import torch
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
-from torch import Tensor
+from torch import Tensor, nn
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SequentialSampler
 
 from lightning_sgd._capture import torch_internals as internals
+from lightning_sgd._capture.batch_rows import REMEDIES
+from lightning_sgd._capture.collate_order import Collate
 from lightning_sgd._capture.index_tracer import TracedBatch, tracing
 from lightning_sgd._capture.loss_checks import Problem
 from lightning_sgd._capture.loss_listener import LossListener
@@ -24,6 +26,9 @@ from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd._lightning.loops import around_iterator_creation
 from lightning_sgd._lightning.modules import is_compiled
 from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._run.random_states import random_states_kept
+from lightning_sgd.callbacks._monitoring._generators import generators_kept
+from lightning_sgd.callbacks._monitoring.module_state import module_state_kept
 from lightning_sgd.sampling.priority_loader import own_methods
 from lightning_sgd.sampling.sum_tree import Indices
 
@@ -35,7 +40,8 @@ _REPLACED = "it has taken the place of the batch that the loader has drawn"
 _NO_INTEGERS = "the loader does not draw batches of integer indices, which is not supported"
 _OWN_MEANS = (
     "HardSampleMonitor scores each sample by the mean of its own elements, because the loss is scaled by an untraced "
-    "number that changes with the batch. The scores leave out that number."
+    "number that changes with the batch. The scores leave out that number. To define them yourself, return "
+    "`lightning_sgd.priority_mean(losses)`, with one loss per sample."
 )
 _MAX_LEFT_OUT = 0.5
 """Largest fraction of the loss without which scores are still given, with a warning."""
@@ -84,6 +90,19 @@ def capture_obstacle(trainer: Trainer) -> str | None:
     return internals.capture_obstacle()
 
 
+@contextmanager
+def _collate_state_kept(collate: Collate) -> Iterator[None]:
+    """Restore the attributes of a ``collate_fn``, and the generators that it draws from."""
+    no_module: Any = nn.Module()
+    owner = getattr(collate, "__self__", collate)
+    with (
+        random_states_kept([]),
+        module_state_kept(no_module, datamodule=owner),
+        generators_kept(no_module, collate),
+    ):
+        yield
+
+
 class LossCapture:
     """Observe the training steps of one ``fit``. Only the checks of the loss wait for the device.
 
@@ -123,7 +142,9 @@ class LossCapture:
             unseen = _REPLACED if self._loaded else NO_INDICES
             self.problem = _NO_INTEGERS if has_keys else unseen
         elif traced.rows.problem:
-            self.problem = f"`collate_fn` makes {traced.rows.problem}, which is not supported"
+            self.problem = (
+                f"`collate_fn` makes {traced.rows.problem}; {REMEDIES[traced.rows.problem]}"
+            )
         elif len(traced.rows):
             self._current = traced
             self.assumed_order |= not traced.rows.is_known
@@ -171,7 +192,7 @@ class LossCapture:
         loader: Any = self._trainer.train_dataloader
         if capture_obstacle(self._trainer):
             return nullcontext()
-        return tracing(loader, self._loaded.appendleft)
+        return tracing(loader, self._loaded.appendleft, _collate_state_kept)
 
     def _before_transfer(self, batch: Any, converted: Any) -> None:
         traced = next((each for each in self._loaded if each.batch is batch), None)
@@ -208,7 +229,7 @@ class LossCapture:
                 f"of an internal error, {found.error!r:.300}; please report this",
             )
         elif found.problem and (found.scores is None or found.fraction > _MAX_LEFT_OUT):
-            found.scores, self.problem = None, f"its loss {found.problem.value}"
+            found.scores, self.problem = None, f"its loss {found.problem.explanation}"
         elif found.problem and not self._has_warned_of_term:
             self._note_left_out(found.problem, found.fraction)
         return output
@@ -218,7 +239,7 @@ class LossCapture:
             self._has_warned_of_term = True
             self.left_out = f"{fraction:.1%} of the loss"
             warn_at_user_line(
-                f"HardSampleMonitor's scores leave out {self.left_out}, because a term {problem.value}."
+                f"HardSampleMonitor's scores leave out {self.left_out}, because a term {problem.explanation}."
             )
             return
         self.left_out = f"less than {_NEGLIGIBLE:.0%} of the loss"

@@ -14,18 +14,11 @@ from lightning_sgd._run.log import reporting
 from lightning_sgd._tensors.batches import leaves
 from lightning_sgd.callbacks._monitoring.origins import Samples, describe_classes, loading
 from lightning_sgd.callbacks.hard_sample_monitor.table import SampleTable
-from lightning_sgd.functional.sampling._score_gap import (
-    MIN_GAP,
-    group_stands_out,
-    hard_classes,
-    score_gap,
-)
+from lightning_sgd.functional.sampling._score_gap import group_stands_out, hard_classes
 
 NUM_NAMED = 3
 MIN_VISITS = 3
 """Before that, a score mostly tells how early in the run a sample came."""
-MIN_RELATIVE = 2.0
-"""Below this relative loss, a gap may just set apart trivial samples, such as the empty rays of a radiance field."""
 
 
 def failed_samples(trainer: Trainer, table: SampleTable) -> tuple[list[int], bool]:
@@ -112,10 +105,11 @@ def _judge_ranking(trainer: Trainer, table: SampleTable) -> list[Finding]:
         details=details,
         values=samples.values,
     )
+    if table.labels.max() < 0:  # sound data have gaps too, and only classes can explain those
+        return [replace(hardest, summary="wrong targets rank first, but so do hard ones.")]
     hard = hard_classes(table.scores, table.labels)
-    if _stands_out(table, hard):
-        unlabeled = ", as a rare class would too" if table.labels.max() < 0 else ""
-        summary = f"some labels may be wrong: a group of samples stands out{unlabeled}."
+    if group_stands_out(table.scores, table.labels, hard):
+        summary = "some labels may be wrong: a group of samples stands out."
         hardest = replace(hardest, severity="warning", code="wrong_labels", summary=summary)
     if not hard:
         return [hardest]
@@ -128,15 +122,6 @@ def _judge_ranking(trainer: Trainer, table: SampleTable) -> list[Finding]:
         values={"classes": hard},
     )
     return [hardest, hard_class]
-
-
-def _stands_out(table: SampleTable, hard: list[int]) -> bool:
-    if not table.is_relative:
-        return group_stands_out(table.scores, table.labels, hard)
-    if score_gap(table.ranking_scores, floor=MIN_RELATIVE) > MIN_GAP:
-        return True
-    # A constant in the loss keeps all relative losses near 1.
-    return min(score_gap(table.ranking_scores), score_gap(table.scores)) > MIN_GAP
 
 
 def _describe_losses(table: SampleTable) -> str:

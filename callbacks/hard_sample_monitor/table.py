@@ -197,8 +197,9 @@ class SampleTable:
             return
         if not self.is_relative:
             self._begin_relative()
-        batches = np.split(losses, np.flatnonzero(np.diff(numbers)) + 1)
-        relative = np.concatenate([self.running.relative(batch) for batch in batches])
+        starts = np.flatnonzero(np.diff(numbers)) + 1
+        batches = zip(np.split(losses, starts), np.split(indices, starts), strict=True)
+        relative = np.concatenate([self.running.relative(*batch) for batch in batches])
         np.add.at(self.relative_sums.numpy(), indices, relative.astype(np.float32))
 
     def _begin_relative(self) -> None:

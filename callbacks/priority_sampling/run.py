@@ -151,6 +151,8 @@ class PriorityRun:
     def training_step(self, original: Callable[..., Any], batch: Any, *others: Any) -> Any:
         """Run the training step of the strategy, weight the losses of the samples and keep their scores."""
         assert self._draw is not None
+        if self._rows.problem:
+            return self.unscored_step(original, batch, *others)
 
         def step(rows_of_batch: Any) -> Any:
             return original(rows_of_batch, *others)
@@ -176,7 +178,7 @@ class PriorityRun:
         return output
 
     def unscored_step(self, original: Callable[..., Any], batch: Any, *others: Any) -> Any:
-        """Run the training step on a batch that is not the one that was drawn."""
+        """Run the training step on a batch whose rows are not known to be the samples that were drawn."""
         self.leave_out()
         size = self.sampler.batch_size
         if self.selection is not None and (num_rows := num_samples(batch) or 0) > size:
@@ -489,8 +491,8 @@ class PriorityRun:
         if found.problem and not (self._warned_of_loss or is_passing):
             self._warned_of_loss = True
             warn_at_user_line(
-                f"PrioritySampling cannot weight and score the loss exactly, because a term {found.problem.value}. "
-                "The gradient may be biased towards hard samples; raise `uniform_mix` to reduce that."
+                f"PrioritySampling cannot weight and score the loss exactly, because a term {found.problem.explanation}. "
+                "Until then, the gradient may be biased towards hard samples."
             )
         if num_rows == len(
             self._rows
@@ -542,7 +544,7 @@ class PriorityRun:
             )
         return (
             f"Expected a loss with a value for each of the {num_rows} samples for PrioritySampling, got one that "
-            f"{(problem or Problem.HIDDEN).value}. Code that you own can return lightning_sgd.priority_mean(losses)."
+            f"{(problem or Problem.HIDDEN).explanation}."
         )
 
     def _note_classes(self, batch: ScoredBatch) -> None:

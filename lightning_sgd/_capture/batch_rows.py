@@ -16,6 +16,12 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import default_collate, default_convert
 from torch.utils.data._utils.pin_memory import pin_memory
 
+from lightning_sgd._capture.collate_order import (
+    OrderProbe,
+    RowOrder,
+    StateKeeper,
+    global_generators_kept,
+)
 from lightning_sgd._capture.follower import Candidates, Follower, Origin
 from lightning_sgd._capture.owners import Layouts
 from lightning_sgd._capture.row_values import Matches, matches_by_value, resolved, value_leaves
@@ -28,6 +34,12 @@ _MAX_DEPTH, _MAX_PARTS = 8, 64
 
 UNKNOWN = -math.inf
 """In place of a score: keep the old one."""
+MIXED = "rows that mix several samples"
+REORDERED = "rows in another order than its samples, which cannot be traced to them"
+REMEDIES = {
+    MIXED: "mix samples in `on_after_batch_transfer`, for example in a subclass of the module",
+    REORDERED: "sort in `training_step`, or encode the texts in the data set and only pad them in `collate_fn`",
+}
 
 
 class CollateFollower(Follower):
@@ -37,7 +49,7 @@ class CollateFollower(Follower):
         super().__init__()
         self.num_items, self.merges = len(items), False
         # A collate may take its items apart.
-        self._items = [_shallow(item) for item in items]
+        self.items = [_shallow(item) for item in items]
         # The objects themselves are kept as well, because identities are only unique among living ones.
         self._parts: dict[int, tuple[Any, Origin]] = {}
         for position, item in enumerate(items):
@@ -75,10 +87,10 @@ class CollateFollower(Follower):
 
     def _order_by_value(self, batch: Any, found: Sequence[Candidates] | None) -> list[int] | None:
         # Items that are None, as of broken files, are what collates leave out.
-        present = [position for position, item in enumerate(self._items) if item is not None]
+        present = [position for position, item in enumerate(self.items) if item is not None]
         if not present:
             return None
-        items = [self._items[position] for position in present]
+        items = [self.items[position] for position in present]
         values = [dict(value_leaves(item)) or {(): item} for item in items]
         matches: Matches | None = None
         if found is not None:
@@ -220,15 +232,22 @@ class FollowedCollate:
 
     Args:
         gets_batches: Whether the data set returns whole batches instead of samples.
+        state_kept: Surrounds the additional calls that test the order of rows that cannot be traced.
     """
 
-    def __init__(self, collate: Callable[[Any], Any], gets_batches: bool = False) -> None:
+    def __init__(
+        self,
+        collate: Callable[[Any], Any],
+        gets_batches: bool = False,
+        state_kept: StateKeeper = global_generators_kept,
+    ) -> None:
         self.gets_batches = gets_batches
         # Workers prefetch while the loader's own function is wrapped, and the first draw may measure all scores by it.
         inner: Any = collate
         self.collate: Callable[[Any], Any] = (
             inner.collate if isinstance(inner, FollowedCollate) else inner
         )
+        self._probe = OrderProbe(self.collate, state_kept)
 
     def __call__(self, items: Any) -> FollowedBatch:
         """Collate items that a data set returned for the indices of a batch."""
@@ -246,9 +265,15 @@ class FollowedCollate:
         unpacked = _unpacked(batch)
         order = follower.order_of(unpacked)
         if follower.merges:
-            return FollowedBatch(batch, BatchRows(num, problem="rows that mix several samples"))
+            return FollowedBatch(batch, BatchRows(num, problem=MIXED))
         if order is None:
-            return FollowedBatch(batch, BatchRows(num, is_known=False, lengths=lengths))
+            self._probe.observe(follower.items, batch)
+        # Labels alone can confirm the original order, and may do so by chance.
+        if self._probe.order is RowOrder.DIFFERS and order in (None, list(range(num))):
+            return FollowedBatch(batch, BatchRows(num, is_known=False, problem=REORDERED))
+        if order is None:
+            is_known = self._probe.order is RowOrder.FOLLOWS
+            return FollowedBatch(batch, BatchRows(num, is_known=is_known, lengths=lengths))
         layouts, lengths = (
             follower.layouts(unpacked, order),
             {k: x[order] for k, x in lengths.items()},

@@ -36,9 +36,17 @@ class GradientProbe:
 
     Args:
         lookups: Embeddings of indices that do not come from the batch, such as positions; all samples share them.
+        skips_negatives: Follow only the logit of each row's target, in terms whose targets are not from the batch. With
+            in-batch negatives, that is the similarity of the row's own pair.
     """
 
-    def __init__(self, graph: LossGraph, lookups: AbstractSet[Node] = frozenset()) -> None:
+    def __init__(
+        self,
+        graph: LossGraph,
+        lookups: AbstractSet[Node] = frozenset(),
+        skips_negatives: bool = False,
+    ) -> None:
+        self._skips_negatives = skips_negatives
         self._graph, self._shared = graph, set(lookups)
         self._sees_hooks = not internals.missing(internals.UNPACK_HOOK)
         for node, inputs in graph.data.items():
@@ -128,7 +136,8 @@ class GradientProbe:
             ]
             budget = budgets[node] - (node in self._graph.layers)
             if inputs and budget >= 0 and not self._is_opaque(node):
-                for position, grad in _backward(node, outputs).items():
+                is_skipped = self._skips_negatives and node.name().startswith("LogSoftmax")
+                for position, grad in (outputs if is_skipped else _backward(node, outputs)).items():
                     if position in inputs:
                         send(inputs[position], grad, budget)
             return found
@@ -136,7 +145,10 @@ class GradientProbe:
         for term, ids in credited.items():
             for edge, class_dim in term.edges:
                 owners = ids if class_dim is None else ids.unsqueeze(class_dim)
-                send(edge, _cotangent(edge, owners, subset, term), num_layers)
+                grad = _cotangent(edge, owners, subset, term)
+                if self._skips_negatives and class_dim is not None and term.target is not None:
+                    grad = _at_targets(grad, term.target, class_dim)
+                send(edge, grad, num_layers)
         for node in reversed(self._graph.data):
             if node in pending:
                 yield from visit(node)
@@ -169,6 +181,11 @@ def _cotangent(edge: GradientEdge, ids: Tensor, subset: Tensor, term: Term) -> T
     )
     grad = mask * ramp
     return grad.expand(torch.broadcast_shapes(grad.shape, tuple(like.shape)))
+
+
+def _at_targets(grad: Tensor, target: Tensor, class_dim: int) -> Tensor:
+    classes = torch.arange(grad.shape[class_dim], device=grad.device)
+    return grad * (target[..., None] == classes).movedim(-1, class_dim)
 
 
 def _backward(node: Any, outputs: Mapping[int, Tensor]) -> dict[int, Tensor]:

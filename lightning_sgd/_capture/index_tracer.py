@@ -11,6 +11,7 @@ import numpy as np
 from torch.utils.data import DataLoader
 
 from lightning_sgd._capture.batch_rows import BatchRows, FollowedCollate
+from lightning_sgd._capture.collate_order import StateKeeper
 from lightning_sgd._lightning.patches import Patches
 
 if TYPE_CHECKING:
@@ -26,7 +27,9 @@ class TracedBatch(NamedTuple):
 
 
 @contextmanager
-def tracing(loader: DataLoader[Any], report: Callable[[TracedBatch], None]) -> Iterator[None]:
+def tracing(
+    loader: DataLoader[Any], report: Callable[[TracedBatch], None], state_kept: StateKeeper
+) -> Iterator[None]:
     """Let the first iterator that a loader makes in this block report each batch as it is handed out.
 
     The loader must be over a map-style data set, with ``in_order=True``. It is patched only until it makes that
@@ -37,7 +40,7 @@ def tracing(loader: DataLoader[Any], report: Callable[[TracedBatch], None]) -> I
         if isinstance(view := getattr(method, "__self__", None), _LoaderView):  # of another monitor
             view.reports.append(report)
         elif getattr(method, "__func__", None) is DataLoader._get_iterator:
-            view = _LoaderView(loader, report, patches)
+            view = _LoaderView(loader, report, patches, state_kept)
             patches.replace(loader, "_get_iterator", view.traced_iterator)
         yield
 
@@ -74,10 +77,16 @@ class _LoaderView:
     """What torch's iterator sees of a loader. The data set stays the user's, as ``worker_init_fn`` expects."""
 
     def __init__(
-        self, loader: DataLoader[Any], report: Callable[[TracedBatch], None], patches: Patches
+        self,
+        loader: DataLoader[Any],
+        report: Callable[[TracedBatch], None],
+        patches: Patches,
+        state_kept: StateKeeper,
     ) -> None:
         self.original, self.reports, self._patches = loader, [report], patches
-        self.collate_fn = FollowedCollate(loader.collate_fn, loader.batch_sampler is None)
+        self.collate_fn = FollowedCollate(
+            loader.collate_fn, loader.batch_sampler is None, state_kept
+        )
 
     def traced_iterator(self) -> _TracedIterator:
         self._patches.remove()  # before workers pickle a data set that may refer to the loader

@@ -11,6 +11,7 @@ import math
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
+from itertools import product
 from typing import Any
 
 import torch
@@ -19,7 +20,7 @@ from torch import Tensor
 from lightning_sgd._capture.gradient_probe import GradientProbe
 from lightning_sgd._capture.loss_formula import Formula, Kind, Layout, Term, Weighted, evaluate
 from lightning_sgd._capture.loss_graph import LossGraph, was_shaped
-from lightning_sgd._capture.owners import NOBODY, SEVERAL, by_position
+from lightning_sgd._capture.owners import SEVERAL, has_strays
 from lightning_sgd._capture.step_trace import StepTrace
 from lightning_sgd._tensors.samples import has_rows_of
 
@@ -34,28 +35,28 @@ class Problem(Enum):
 
     HIDDEN = (
         "is reduced where its samples cannot be seen, as in a compiled graph, a custom autograd function or the norm "
-        "of a batch. If it is compiled, drop `fullgraph=True` or move the loss out; the others are unsupported"
+        "of a batch. If it is compiled, drop `fullgraph=True` or move the loss out"
     )
-    COUPLED = (
-        "is not a sum over samples, as with a contrastive loss, MixUp or statistics of the batch. That is "
-        "unsupported"
-    )
-    UNASSIGNED = (
-        "has no target from the batch, and no dimension for its samples. That is unsupported"
-    )
+    COUPLED = "has elements that cannot be traced to a single sample, as with MixUp or statistics of the batch"
+    UNOWNED = "has elements that cannot be traced to any sample, as with targets that the step writes into zeros"
+    UNASSIGNED = "has no target from the batch, and no dimension for its samples"
     AMBIGUOUS = (
         "has no target from the batch, and its shape fits the samples in several ways. If another size equals the "
-        "batch size, change the batch size; otherwise that is unsupported"
+        "batch size, change the batch size"
     )
-    MISMATCH = "differs from the sum of its captured elements. That is unsupported"
-    UNWEIGHTED = "has no row for each sample, or is combined with a parameter after its reduction. That is unsupported"
+    MISMATCH = "differs from the sum of its captured elements"
+    UNWEIGHTED = "has no row for each sample, or is combined with a parameter after its reduction"
     UNSCORED = "has no score of the chosen kind. Use score='loss'"
-    COUNT = (
-        "is scaled by an untraced number that changes with the batch. In your own code, compute that count from the "
-        "batch's tensors in the step, or return `lightning_sgd.priority_mean(losses)`; otherwise that is unsupported"
-    )
+    COUNT = "is scaled by an untraced number that changes with the batch"
     UNTRACED = "had a new term in a block of the model that was not traced. All blocks are traced from now on"
-    PADDED = "counts the padding that longer samples cause. In your own code, mask it; otherwise that is unsupported"
+    PADDED = "counts the padding that longer samples cause. If you can, mask it"
+
+    @property
+    def explanation(self) -> str:
+        """The reason and the remedy, without the last period."""
+        if self is Problem.UNTRACED:  # needs none
+            return self.value
+        return f"{self.value}. To state one loss per sample, return `lightning_sgd.priority_mean(losses)`"
 
 
 @dataclass
@@ -91,13 +92,17 @@ class Verdict:
 class LossChecks:
     """The verdicts of a run. A loss is checked in the first two steps, at intervals, and when its structure changes.
 
+    Args:
+        accepts_pairs: Whether a sample's loss may have the other samples as negatives, as a contrastive one does.
+
     Attributes:
         can_probe: False for a sharded model, whose saved weights are freed after the forward pass.
         history: Of the factors and the padding of the loss; plain values, for a checkpoint.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, accepts_pairs: bool = False) -> None:
         self.can_probe = True
+        self._accepts_pairs = accepts_pairs
         self._period, self._verdicts = -1, dict[Hashable, Verdict]()
         self.history: dict[str, Any] = {}
 
@@ -123,26 +128,42 @@ class LossChecks:
         key = (
             num_samples == 1,
             frozenset(trace.names),
-            *(_structure(part, layouts) for part in parts),
+            *(_structure(part, layouts, num_samples) for part in parts),
         )
         if key in self._verdicts:
             return self._verdicts[key]
         graph = LossGraph(loss, num_samples)
-        probe = GradientProbe(graph, lookups) if self.can_probe and num_samples > 1 else None
+        probes = []
+        if self.can_probe and num_samples > 1:
+            probes.append(GradientProbe(graph, lookups))
+            if self._accepts_pairs:
+                probes.append(GradientProbe(graph, lookups, skips_negatives=True))
         with torch.no_grad():
             is_finite = bool(loss.isfinite().all())  # or the values say nothing
-            verdict = _Check(loss, parts, layouts, graph, probe, trace.batch).run(is_finite)
+            verdict = _Check(loss, parts, layouts, graph, probes, trace.batch).run(is_finite)
         return self._verdicts.setdefault(key, verdict) if is_finite else verdict
 
 
-def _structure(part: Formula, layouts: Mapping[Term, Sequence[Layout]]) -> Hashable:
+def _structure(
+    part: Formula, layouts: Mapping[Term, Sequence[Layout]], num_samples: int
+) -> Hashable:
     if not isinstance(part, Term):
         # A weight of 0, as at the start of a ramp, hides what a term is like.
         has_zero = any(type(x) in (int, float) and x == 0 for x in getattr(part, "arguments", ()))
         return type(part), getattr(part, "name", ""), part.has_graph, has_zero
     choices = tuple((each.dim, each.source) for each in layouts.get(part, ()))
-    is_mixed = part.traced is not None and part.traced.is_cpu and SEVERAL in part.traced
-    return len(part.shape), part.traced is None, is_mixed, part.has_graph, choices
+    is_on_host = part.traced is not None and part.traced.is_cpu
+    problem = _problem_of_owners(part, num_samples) if is_on_host else None
+    return len(part.shape), part.traced is None, problem, part.has_graph, choices
+
+
+def _problem_of_owners(term: Term, num_samples: int) -> Problem | None:
+    traced = term.traced
+    if traced is None or not (traced < 0).any():
+        return None
+    if SEVERAL in traced:
+        return Problem.COUPLED
+    return Problem.UNOWNED if has_strays(traced, term.shape, num_samples, term.is_ragged) else None
 
 
 class _Check:
@@ -152,11 +173,11 @@ class _Check:
         parts: Sequence[Formula],
         layouts: Mapping[Term, Sequence[Layout]],
         graph: LossGraph,
-        probe: GradientProbe | None,
+        probes: Sequence[GradientProbe],
         batch: Any,
     ) -> None:
         self.loss, self.parts, self.layouts = loss.detach(), parts, layouts
-        self.graph, self.probe, self.batch = graph, probe, batch
+        self.graph, self.probes, self.batch = graph, probes, batch
         self.terms = {part: k for k, part in enumerate(parts) if isinstance(part, Term)}
         self.verdict = Verdict()
         self.credited: dict[Term, Tensor] = {}
@@ -185,15 +206,17 @@ class _Check:
         self.verdict.leave_out([self.terms[term] for term in terms], problem)
         self.credited = {term: ids for term, ids in self.credited.items() if term not in terms}
 
-    def _separates(self, credited: Mapping[Term, Tensor], num_layers: float) -> bool:
+    def _separates(
+        self, credited: Mapping[Term, Tensor], num_layers: float, probe: int = 0
+    ) -> bool:
         probed = {term: ids for term, ids in credited.items() if term.kind is not Kind.STATED}
-        return self.probe is None or self.probe.separates(probed, num_layers)
+        return not self.probes or self.probes[probe].separates(probed, num_layers)
 
     def _check_traced(self) -> None:
         for term in self.terms:
             if term.traced is not None and term.ids is not None:
-                if bool((term.traced < 0).any()) and not self._has_blocks(term, term.traced):
-                    self._leave_out([term], Problem.COUPLED)
+                if problem := _problem_of_owners(term, self.graph.num_samples):
+                    self._leave_out([term], problem)
                 elif term.has_graph:
                     self.credited[term] = term.ids
         if not self._separates(self.credited, 0):
@@ -201,11 +224,6 @@ class _Check:
                 term for term, ids in self.credited.items() if not self._separates({term: ids}, 0)
             ]
             self._leave_out(each or list(self.credited), Problem.COUPLED)
-
-    def _has_blocks(self, term: Term, traced: Tensor) -> bool:
-        """Return whether elements without an owner are the padding of rows that the step has filled."""
-        blocks = by_position(traced, term.shape, self.graph.num_samples)
-        return bool(((traced == blocks) | (traced == NOBODY)).all())
 
     def _choose_layout(self, term: Term) -> None:
         """Keep the one layout under which the term and those before it separate the samples."""
@@ -218,15 +236,20 @@ class _Check:
         depth = math.inf if self.credited else _NUM_LAYERS
         # A dimension that is merely a multiple of the batch size is a last resort.
         multiples = [k for k in distinct if layouts[k].source in ("blocks", "cycles")]
-        for group in ([k for k in distinct if k not in multiples], multiples):
+        groups = [k for k in distinct if k not in multiples], multiples
+        for probe, group in product(range(len(self.probes) or 1), groups):
             valid = [
-                k for k in group if self._separates(self.credited | {term: distinct[k]}, depth)
+                k
+                for k in group
+                if self._separates(self.credited | {term: distinct[k]}, depth, probe)
             ]
             if valid:
                 break
         if len(valid) > 1:  # as for flattened tokens whose targets have no trace
             valid = [k for k in valid if self._shows(term, layouts[k])] or [
-                k for k in valid if self._separates(self.credited | {term: distinct[k]}, math.inf)
+                k
+                for k in valid
+                if self._separates(self.credited | {term: distinct[k]}, math.inf, probe)
             ]
         if len(valid) != 1:
             has_rows = term.shape[:1] == (self.graph.num_samples,)

@@ -149,7 +149,7 @@ class LossListener:
     """
 
     def __init__(self, module: LightningModule, score: ScoreName | ScoreFunction | None) -> None:
-        self.module, self._score, self.checks = module, score, LossChecks()
+        self.module, self._score, self.checks = module, score, LossChecks(score is None)
         self._watches_hooks = bool(internals.missing(internals.UNPACK_HOOK))
         self._has_begun = False
         # Weights must reach a term in the step in which it first appears.

@@ -20,7 +20,7 @@ from lightning_sgd._capture.batch_rows import UNKNOWN, BatchRows
 from lightning_sgd._capture.batch_statistics import WeightedStatistics
 from lightning_sgd._capture.loss_formula import Denominator, Kind, Term, Weighted
 from lightning_sgd._capture.loss_graph import is_of_parameters
-from lightning_sgd._capture.owners import TensorTable
+from lightning_sgd._capture.owners import SEVERAL, TensorTable, has_strays, sole_owner
 from lightning_sgd._capture.step_trace import StepTrace, edges_of, is_plain
 from lightning_sgd._inputs._errors import deliberate, foreign_code, is_internal
 from lightning_sgd._inputs.validation import expect
@@ -158,7 +158,7 @@ class LossRecorder:
             return self._unreduced_call(function, args, kwargs, operands)
         if function in RULES:
             shape = _shape_of_elements(args, dim)
-            ids = self.trace.owners_of_loss(operands, shape, dim)
+            ids = self._owners_of_loss(function, args, operands, shape)
             if self._weights_at_once(args, kwargs, shape, ids):
                 return self._known_call(function, args, kwargs, shape, ids)
         return self._other_call(function, args, kwargs, operands)
@@ -245,6 +245,21 @@ class LossRecorder:
             score, losses, None if self.scaler is None else self.scaler.scale(share)
         )
 
+    def _owners_of_loss(
+        self,
+        function: LossFunction,
+        args: Sequence[Any],
+        operands: Sequence[Any],
+        shape: torch.Size,
+    ) -> Tensor | None:
+        """Return the owners of a call's elements; ``None`` leaves them to the check."""
+        ids = self.trace.owners_of_loss(operands, shape, REDUCED_DIMS[function])
+        if not (self.only_observes and sole_owner(ids) == SEVERAL):
+            return ids
+        # Similarities to frozen keys span the batch, but each row has its target among them.
+        has_classes = has_class_targets(function, {"target": args[1]})
+        return None if has_classes and self.trace.owners.ids(args[1]) is None else ids
+
     def _weights_at_once(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], shape: torch.Size, ids: Tensor | None
     ) -> bool:
@@ -257,6 +272,8 @@ class LossRecorder:
         if ids is None:
             has_rows = not self.only_observes and shape[0] == self.num_samples
             return has_rows and not is_of_parameters(args[0])
+        if ids.is_cpu and has_strays(ids, shape, self.num_samples, is_ragged=False):
+            return False
         is_by_row = kwargs.get("reduction") != "batchmean" or ids.shape[1:].numel() == 1
         return is_by_row and not (
             self.trace.is_of_one_sample(ids) or self.trace.owners.is_ragged(args)
@@ -329,14 +346,11 @@ class LossRecorder:
         operands: Sequence[Any],
     ) -> Tensor:
         """Note a reduced loss as a sum of its elements. Without weights, its result is torch's own."""
-        dim, has_graph = (
-            REDUCED_DIMS[function],
-            torch.is_grad_enabled() and not internals.is_recomputed(),
-        )
+        has_graph = torch.is_grad_enabled() and not internals.is_recomputed()
         is_own = has_graph and self.weights is not None
         with torch.set_grad_enabled(is_own):
             elements, mass = elements_of(function, args, kwargs)
-        ids = self.trace.owners_of_loss(operands, elements.shape, dim)
+        ids = self._owners_of_loss(function, args, operands, elements.shape)
         if self.trace.is_of_one_sample(ids) or not elements.ndim:
             result = function(*args, **kwargs)
             self.trace.owners.assign(result, ids if ids is None else ids.amin())
@@ -401,7 +415,7 @@ class LossRecorder:
         losses: Tensor,
     ) -> Tensor | None:
         """Give the elements of a loss their owners, and return these."""
-        ids = self.trace.owners_of_loss(operands, losses.shape, REDUCED_DIMS[function])
+        ids = self._owners_of_loss(function, args, operands, losses.shape)
         self.trace.owners.assign(losses, ids, operands)
         if has_class_targets(function, {"target": args[1]}):
             counted = counted_elements(function, args, kwargs)

@@ -112,6 +112,19 @@ def by_position(traced: Tensor, shape: torch.Size, num_samples: int) -> Tensor:
     return blocks.view(shape[:1] + (1,) * (len(shape) - 1))
 
 
+def has_strays(traced: Tensor, shape: torch.Size, num_samples: int, is_ragged: bool) -> bool:
+    """Return whether some elements have no owner, and the others do not show that :func:`by_position` gives it.
+
+    That reads the owners, and so waits for their device.
+    """
+    is_unowned = traced == NOBODY
+    if not is_unowned.any():
+        return False
+    if is_ragged or is_unowned.all() or shape[0] % num_samples:
+        return num_samples > 1
+    return not bool((is_unowned | (traced == by_position(traced, shape, num_samples))).all())
+
+
 def constant(owner: int) -> Tensor:
     """Return the owners of a tensor whose elements have the same one."""
     return torch.tensor(owner, device="cpu")

@@ -290,8 +290,8 @@ class CheckedLoss:
             verdict.couples = can_couple and graph.couples_samples()
             verdict.has_rows = not graph.border or self.recorder.trace.owners.inputs_have_rows()
         found.report(Problem.COUPLED if verdict.couples else None)
-        # A hidden loss is weighted exactly if it separates the rows, and these are in order.
-        is_exact = verdict.problem is Problem.HIDDEN and verdict.has_rows
+        # A loss without owners is weighted exactly if it separates the rows, and these are in order.
+        is_exact = verdict.problem in (Problem.HIDDEN, Problem.UNOWNED) and verdict.has_rows
         found.report(None if is_exact else verdict.problem)
         found.report(None if graph.is_complete else verdict.problem or Problem.UNWEIGHTED)
         found.report(Problem.AMBIGUOUS if graph.has_ambiguous_rows() else None)

@@ -206,6 +206,7 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "_tries_next_batch": False,
         "_validated_at": 0,
     },
+    RunningLoss: {"last_index": None, "lowest": None},
     SampleTable: {
         "contributions": lambda _: torch.zeros(0, 0, device="cpu"),
         "failures": lambda _: {},

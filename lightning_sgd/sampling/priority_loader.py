@@ -18,7 +18,7 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
-from lightning_sgd._capture.batch_rows import BatchRows, FollowedCollate
+from lightning_sgd._capture.batch_rows import REMEDIES, REORDERED, BatchRows, FollowedCollate
 from lightning_sgd._inputs.validation import Words, expect, warn_at_user_line
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors.samples import worker_settings
@@ -150,16 +150,18 @@ class PriorityDataLoader(DataLoader[Any]):
             self.collate_fn = users
 
     def _note(self, rows: BatchRows) -> None:
-        check_rows(rows)
+        # A batch that cannot be traced, among others that can, is trained on without scores.
+        if not (rows.problem == REORDERED and False in self._kept_order):
+            check_rows(rows)
         if rows.is_known and rows.num_items > 2:
             self._kept_order.add(rows.order is None)
         # The samples of a single batch may be indistinguishable, as by equal labels.
-        if not rows.is_known and self._kept_order != {True} and not self._warned:
+        is_assumed = not (rows.is_known or rows.problem)
+        if is_assumed and self._kept_order != {True} and not self._warned:
             self._warned = True
             warn_at_user_line(
                 "PrioritySampling cannot tell whether `collate_fn` keeps the order of its samples, and assumes that it "
-                "does, as tokenizing and padding do. If it sorts, drops or mixes them, "
-                "pass `fit` a DataLoader with a `collate_fn` that does not."
+                "does. If it sorts, drops or mixes them, pass `fit` a DataLoader with a `collate_fn` that does not."
             )
         self.arrived.append(rows)
 
@@ -168,11 +170,10 @@ def check_rows(rows: BatchRows) -> None:
     """Reject a batch whose rows do not belong to one sample each."""
     if not rows.problem:
         return
-    remedy = (
-        "Pass `fit` a DataLoader with a `collate_fn` that does not, and mix samples in `on_after_batch_transfer`, for "
-        "example in a subclass of the module."
-    )
+    remedy = f"Pass `fit` a DataLoader with another `collate_fn`, and {REMEDIES[rows.problem]}."
     expected = "one that builds each row from a single sample"
+    if rows.problem == REORDERED:
+        expected = "one whose rows can be assigned to samples"
     expect(False, "collate_fn", expected, Words(rows.problem), remedy)
 
 

@@ -21,6 +21,7 @@ from support.programs.judge import (
     judge,
     script_of,
 )
+from support.programs.unowned import FAMILIES
 
 generate = partial(programs.generate, has_divisors=True)
 
@@ -31,9 +32,9 @@ def say(text=""):
 
 
 def judge_seed(job):
-    seed, name = job
+    seed, name, family = job
     try:
-        return judge(generate(seed), name)
+        return judge(generate(seed, family=family), name)
     except Exception as error:
         raise RuntimeError(f"The judge itself failed on seed {seed} with {name}.") from error
 
@@ -90,6 +91,7 @@ def main(arguments=None):
     parser.add_argument("--first", type=int, help="first seed; by default from the clock")
     parser.add_argument("--count", type=int, default=200, help="number of programs")
     parser.add_argument("--callback", choices=CALLBACKS, help="by default both")
+    parser.add_argument("--family", choices=FAMILIES, help="write only programs of this kind")
     parser.add_argument("--jobs", type=int, default=1, help="number of processes")
     parser.add_argument(
         "--scripts", type=int, default=3, help="wrong programs to print per callback"
@@ -100,22 +102,24 @@ def main(arguments=None):
     )
     options = parser.parse_args(arguments)
     names = [options.callback] if options.callback else CALLBACKS
+    program_of = partial(generate, family=options.family)
     if options.show is not None:
         for name in names:
-            report_script(name, generate(options.show), judge_seed((options.show, name)))
+            verdict = judge_seed((options.show, name, options.family))
+            report_script(name, program_of(options.show), verdict)
         return 0
     first = time.time_ns() // 10**6 % 10**12 if options.first is None else options.first
     seeds = range(first, first + options.count)
     say(f"Seeds {seeds[0]} to {seeds[-1]}, with the package in {PACKAGE}")
     failed = False
     for name in names:
-        jobs = [(seed, name) for seed in seeds]
+        jobs = [(seed, name, options.family) for seed in seeds]
         if options.jobs > 1:
             with multiprocessing.Pool(options.jobs) as pool:
                 verdicts = pool.map(judge_seed, jobs)
         else:
             verdicts = map(judge_seed, jobs)
-        results = list(zip(map(generate, seeds), verdicts, strict=True))
+        results = list(zip(map(program_of, seeds), verdicts, strict=True))
         report_counts(name, results)
         report_groups(results, options.rows)
         wrong = [result for result in results if result[1].outcome == WRONG]

@@ -95,6 +95,7 @@ def after_warmup(d, name, first):
         switch = d.extra.choice(SWITCHES)
         d.write(f"if {switch}:", f"    {later}", "else:", f"    {name} = {first}")
         d.terms[-1].hides_size += f" and {switch}"
+        d.terms[-1].pairs = f"({d.terms[-1].pairs}) if {switch} else None"
         d.terms[-1].changes_form = True
 
 

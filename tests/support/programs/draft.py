@@ -24,6 +24,8 @@ class Term:
     changes_form: bool = False
     # When a run with one batch size cannot tell the size in its divisor from a constant.
     hides_size: str = "False"
+    # With in-batch negatives: the loss of each pair, in the locals of the whole batch, or None.
+    pairs: str = "None"
     size_power: int = -1  # of the batch size, by which the term then seems larger
 
 

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import linecache
+import random
 from dataclasses import dataclass
 from textwrap import indent
 from typing import Any, NamedTuple
 
 import torch
 
-from support.programs import divisors, losses
+from support.programs import divisors, losses, unowned
 from support.programs.draft import Draft, Term
 from support.programs.models import FAMILIES
 
 COUPLED_FRACTION = 0.12
+UNOWNED_FRACTION = 0.12
 
 SCRIPT = '''\
 """Generated program {seed}: {traits}."""
@@ -110,14 +112,25 @@ class Program:
         return Setup(module, loader, QUIET | script["TRAINER"] | length)
 
 
-def generate(seed, has_divisors=False):
-    """With ``has_divisors``, some terms are rewritten as ``divisors.py`` says."""
+def generate(seed, has_divisors=False, family=None):
+    """With ``has_divisors``, some terms are rewritten as ``divisors.py`` says, and some programs are of ``unowned.py``.
+
+    ``family`` names one of the latter, whatever the seed.
+    """
     d = Draft(seed, has_divisors)
     d.is_coupled = d.chance(COUPLED_FRACTION)
     precision = d.pick("precision", none=84, bf16=10, double=6)
     d.precision = {"none": "32-true", "bf16": "bf16-mixed", "double": "64-true"}[precision]
     choose_sizes(d)
-    FAMILIES[d.pick("data", vectors=30, images=22, sequences=38, graphs=10)](d)
+    # With random numbers of their own, so that the other seeds keep their programs.
+    chooser = random.Random(f"kind {seed}")
+    if family is None and has_divisors and chooser.random() < UNOWNED_FRACTION:
+        (family,) = chooser.choices(list(unowned.FAMILIES), [3, 1])
+    if family is None:
+        FAMILIES[d.pick("data", vectors=30, images=22, sequences=38, graphs=10)](d)
+    else:
+        d.traits.add(f"data={family}")
+        unowned.FAMILIES[family](d)
     if d.chance(0.1, "logged_loss"):
         losses.log_only(d)
     losses.weigh_terms(d)

@@ -402,6 +402,8 @@ def coupled(d):
     }
     kind = d.pick("coupled", **{name: weight for name, (weight, _) in options.items()})
     d.term("batch_loss", options[kind][1], outputs=("out",))
+    if kind == "contrastive":
+        d.terms[-1].pairs = f"-({similarities}).log_softmax(1).diagonal()"
     divisors.after_warmup(d, "batch_loss", f"{each}.mean()")
 
 

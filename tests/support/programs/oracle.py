@@ -14,6 +14,7 @@ from dataclasses import dataclass
 import torch
 from lightning_utilities.core.apply_func import apply_to_collection
 from torch import nn
+from torch.nn.modules.batchnorm import _BatchNorm
 
 # Relative. bfloat16 has 8 bits, and a batch rounds differently than its samples. Under double precision, scores may
 # still be stored in single precision.
@@ -49,6 +50,17 @@ def gradient(value, tensors):
     return [torch.zeros_like(t) if g is None else g for g, t in zip(found, tensors, strict=True)]
 
 
+def weighted_norm(layer, x, weights):
+    """Batch normalization by its definition, with weighted samples."""
+    values = x.double().movedim(1, -1)
+    weights = weights.view(-1, *[1] * (x.ndim - 1)).expand_as(values)
+    dims = list(range(x.ndim - 1))
+    centered = values - (weights * values).sum(dims) / weights.sum(dims)
+    variance = (weights * centered**2).sum(dims) / weights.sum(dims)
+    outputs = centered / (variance + layer.eps).sqrt() * layer.weight + layer.bias
+    return outputs.movedim(-1, 1).to(x.dtype)
+
+
 class Oracle:
     def __init__(self, program, dataset, collate):
         self.program, self.dataset, self.collate = program, dataset, collate
@@ -66,17 +78,23 @@ class Oracle:
         self.module = Detached().to(self.dtype)
         self.parameters = [p for p in self.module.parameters() if p.requires_grad]
         self.row, self.batch_outputs = None, {}
+        self.weights = None  # of the samples, where they are not all 1
         kinds = (nn.Dropout, nn.BatchNorm1d, nn.BatchNorm2d, self.script.get("Noise", nn.Dropout))
         self.is_random = False
         for layer in self.module.modules():
             if isinstance(layer, kinds) and layer.training and getattr(layer, "p", 1):
-                layer.forward = self.replaying(layer.forward)
+                layer.forward = self.replaying(layer)
                 self.is_random = True
 
-    def replaying(self, forward):
+    def replaying(self, layer):
+        forward = layer.forward
+
         def replay(x):
             if self.row is None:
-                self.batch_outputs[forward] = forward(x)
+                is_weighted = isinstance(layer, _BatchNorm) and self.weights is not None
+                self.batch_outputs[forward] = (
+                    weighted_norm(layer, x, self.weights) if is_weighted else forward(x)
+                )
                 return self.batch_outputs[forward]
             # A sample alone has less padding.
             return self.batch_outputs[forward][self.row : self.row + 1, : x.shape[1]]
@@ -107,6 +125,8 @@ class Oracle:
         self.module.load_state_dict(step.weights)
         self.module.global_step, self.module.current_epoch = step.global_step, step.epoch
         torch.set_rng_state(step.random_state)
+        is_weighted = step.sample_weights is not None and (step.sample_weights != 1).any()
+        self.weights = step.sample_weights if is_weighted else None
         whole = self.run(step.indices)
         alone = [self.run([index], row) for row, index in enumerate(step.indices)]
         return Batch(self, whole, alone)
@@ -133,6 +153,11 @@ class Batch:
             ]
             for term, counts in zip(self.terms, self.counts, strict=True)
         ]
+        for k, term in enumerate(self.terms):
+            if (pairs := evaluate(term.pairs, whole)) is not None:
+                self.values[k] = [
+                    evaluate(term.value, whole | {"batch_loss": pair}).double() for pair in pairs
+                ]
         self.losses = torch.stack([torch.stack(row) for row in self.values])
         is_mean = torch.tensor([[term.count is not None] for term in self.terms])
         totals = self.counts.sum(1, keepdim=True).clamp(min=1e-30)
