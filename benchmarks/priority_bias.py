@@ -116,8 +116,8 @@ def main() -> None:
         row = [sampler]
         for is_planned in (True, False):
             results = [measure(sampler, is_planned, seed) for seed in range(NUM_SEEDS)]
-            for values in zip(*results, strict=True):
-                row.append(f"{fmean(values):.2f} ({min(values):.2f} to {max(values):.2f})")
+            columns = zip(*results, strict=True)
+            row += [f"{fmean(x):.2f} ({min(x):.2f} to {max(x):.2f})" for x in columns]
         table.append(row)
     publish(options.output and options.output / "priority_bias.md", as_markdown(table))
 

@@ -491,8 +491,8 @@ class PriorityRun:
         if found.problem and not (self._warned_of_loss or is_passing):
             self._warned_of_loss = True
             warn_at_user_line(
-                f"PrioritySampling cannot weight and score the loss exactly, because a term {found.problem.explanation}. "
-                "Until then, the gradient may be biased towards hard samples."
+                f"PrioritySampling cannot weight and score the loss exactly, because a term "
+                f"{found.problem.explanation}. Until then, the gradient may be biased towards hard samples."
             )
         if num_rows == len(
             self._rows

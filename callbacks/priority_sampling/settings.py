@@ -95,6 +95,7 @@ def warn_of_settings(given: Mapping[str, Any], stated: Mapping[str, float]) -> N
     """Warn of settings that change nothing, and of such that may diverge.
 
     Args:
+        given: All arguments, with the choices for ``auto``.
         stated: β and λ, with ``STORED_DEFAULTS`` in place of ``auto``.
     """
     mix, beta = given["uniform_mix"], max(given["beta"], given["beta_end"] or 0.0)

@@ -48,6 +48,8 @@ class CollateFollower(Follower):
     def __init__(self, items: list[Any]) -> None:
         super().__init__()
         self.num_items, self.merges = len(items), False
+        self.is_ambiguous = False
+        """Whether the values of the rows, such as their labels, would fit another order too."""
         # A collate may take its items apart.
         self.items = [_shallow(item) for item in items]
         # The objects themselves are kept as well, because identities are only unique among living ones.
@@ -101,7 +103,10 @@ class CollateFollower(Follower):
             matches = by_value
         elif by_value is not None and (matches & by_value).any(1).all():
             matches = matches & by_value
-        order = None if matches is None else resolved(matches, values)
+        if matches is None:
+            return None
+        self.is_ambiguous = bool((matches.sum(1) > 1).any())
+        order = resolved(matches, values)
         return None if order is None else [present[each] for each in order]
 
     def _evidence(self, value: Any, depth: int = 0) -> Iterator[tuple[Candidates, ...]]:
@@ -266,11 +271,10 @@ class FollowedCollate:
         order = follower.order_of(unpacked)
         if follower.merges:
             return FollowedBatch(batch, BatchRows(num, problem=MIXED))
-        if order is None:
+        if order is None or (follower.is_ambiguous and order == list(range(num))):
             self._probe.observe(follower.items, batch)
-        # Labels alone can confirm the original order, and may do so by chance.
-        if self._probe.order is RowOrder.DIFFERS and order in (None, list(range(num))):
-            return FollowedBatch(batch, BatchRows(num, is_known=False, problem=REORDERED))
+            if self._probe.order is RowOrder.DIFFERS:
+                return FollowedBatch(batch, BatchRows(num, is_known=False, problem=REORDERED))
         if order is None:
             is_known = self._probe.order is RowOrder.FOLLOWS
             return FollowedBatch(batch, BatchRows(num, is_known=is_known, lengths=lengths))

@@ -102,6 +102,13 @@ class GradientProbe:
             return True
         return self._sees_hooks and internals.has_unpack_hook(node)
 
+    def _of_targets(self, grad: Tensor, term: Term, class_dim: int | None) -> Tensor:
+        """Zero the gradient of all logits but the targets', if the negatives are skipped."""
+        if not self._skips_negatives or class_dim is None or term.target is None:
+            return grad
+        classes = torch.arange(grad.shape[class_dim], device=grad.device)
+        return grad * (term.target[..., None] == classes).movedim(-1, class_dim)
+
     def _is_output(self, node: Node) -> bool:
         while _MOVES.search(node.name()) and self._graph.data.get(node):
             node = self._graph.data[node][0].node
@@ -146,9 +153,7 @@ class GradientProbe:
             for edge, class_dim in term.edges:
                 owners = ids if class_dim is None else ids.unsqueeze(class_dim)
                 grad = _cotangent(edge, owners, subset, term)
-                if self._skips_negatives and class_dim is not None and term.target is not None:
-                    grad = _at_targets(grad, term.target, class_dim)
-                send(edge, grad, num_layers)
+                send(edge, self._of_targets(grad, term, class_dim), num_layers)
         for node in reversed(self._graph.data):
             if node in pending:
                 yield from visit(node)
@@ -181,11 +186,6 @@ def _cotangent(edge: GradientEdge, ids: Tensor, subset: Tensor, term: Term) -> T
     )
     grad = mask * ramp
     return grad.expand(torch.broadcast_shapes(grad.shape, tuple(like.shape)))
-
-
-def _at_targets(grad: Tensor, target: Tensor, class_dim: int) -> Tensor:
-    classes = torch.arange(grad.shape[class_dim], device=grad.device)
-    return grad * (target[..., None] == classes).movedim(-1, class_dim)
 
 
 def _backward(node: Any, outputs: Mapping[int, Tensor]) -> dict[int, Tensor]:

@@ -67,7 +67,7 @@ class Verdict:
         layouts: For terms without traced owners, the number of the layout that was verified.
         constants: Terms that do not depend on the samples.
         left_out: Parts that do, but have no value for each sample.
-        problem: Why not.
+        problems: Why not, in the order in which they were found.
         fraction: Of the loss that is left out.
         is_linear: Whether the loss is a weighted sum of its terms.
         has_rows: Whether each output of the model has one row per sample; ``None`` until that is needed.
@@ -77,16 +77,22 @@ class Verdict:
     layouts: dict[int, int] = field(default_factory=dict)
     constants: set[int] = field(default_factory=set)
     left_out: set[int] = field(default_factory=set)
-    problem: Problem | None = None
+    problems: list[Problem] = field(default_factory=list)
     fraction: float = 0.0
     is_linear: bool = True
     has_rows: bool | None = None
     couples: bool | None = None
 
+    @property
+    def problem(self) -> Problem | None:
+        """The first problem."""
+        return next(iter(self.problems), None)
+
     def leave_out(self, positions: Sequence[int], problem: Problem) -> None:
         """Exclude parts from the scores."""
         self.left_out.update(positions)
-        self.problem = self.problem or (problem if positions else None)
+        if positions and problem not in self.problems:
+            self.problems.append(problem)
 
 
 class LossChecks:
@@ -181,6 +187,7 @@ class _Check:
         self.terms = {part: k for k, part in enumerate(parts) if isinstance(part, Term)}
         self.verdict = Verdict()
         self.credited: dict[Term, Tensor] = {}
+        self.unowned: list[Term] = []  # those with a graph
 
     def run(self, checks_values: bool) -> Verdict:
         verdict, data = self.verdict, self.graph.data
@@ -217,8 +224,13 @@ class _Check:
             if term.traced is not None and term.ids is not None:
                 if problem := _problem_of_owners(term, self.graph.num_samples):
                     self._leave_out([term], problem)
-                elif term.has_graph:
+                if term.has_graph and problem is None:
                     self.credited[term] = term.ids
+                elif term.has_graph and problem is Problem.UNOWNED:
+                    self.unowned.append(term)
+                    # Elements that share no output couple no samples, whoever owns them.
+                    if not self._separates({term: term.ids}, 0):
+                        self._leave_out([term], Problem.COUPLED)
         if not self._separates(self.credited, 0):
             each = [
                 term for term, ids in self.credited.items() if not self._separates({term: ids}, 0)
@@ -295,19 +307,21 @@ class _Check:
         dtype = torch.float64 if is_exact else torch.promote_types(self.loss.dtype, torch.float32)
         # In the batch; without what is left out; and at four points that a linear function maps to a parallelogram.
         leaves: dict[Formula, Tensor] = {}
-        for k, term in enumerate(self.credited):
-            value, other = term.value.to(dtype), 0.3 + 1 / (k + 2)
-            leaves[term] = torch.stack([x * value for x in (1, 1, 2, 1 + other, 2 + other)])
         for part in (parts[k] for k in verdict.left_out):
             leaves[part] = torch.stack([x * part.value.to(dtype) for x in (1, 0, 1, 1, 1)])
+        varied = [*self.credited, *self.unowned]
+        for k, term in enumerate(varied):
+            value, other = term.value.to(dtype), 0.3 + 1 / (k + 2)
+            factors = 1, int(term in self.credited), 2, 1 + other, 2 + other
+            leaves[term] = torch.stack([x * value for x in factors])
         try:
-            values = evaluate(parts, leaves) if self.credited else None
+            values = evaluate(parts, leaves) if varied else None
         except RuntimeError:  # an operation that `vmap` does not support
             values = None
         if values is None:
             self._leave_out(list(self.credited), Problem.HIDDEN)
             verdict.fraction = 1.0
-            verdict.problem = verdict.problem or Problem.HIDDEN
+            verdict.problems = verdict.problems or [Problem.HIDDEN]
             return
         whole, kept, *corners = values.tolist()
         scale = max(abs(each) for each in (whole, *corners))

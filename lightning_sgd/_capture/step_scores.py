@@ -124,7 +124,9 @@ class CheckedLoss:
         """Give each sample the loss that it would have alone."""
         found, verdict = self.found, self.verdict
         found.report(verdict.problem)
-        found.fraction = max(found.fraction, verdict.fraction)
+        # The traced rest of such a loss, as of the positive anchors, would pass for all of it.
+        fraction = 1.0 if Problem.UNOWNED in verdict.problems else verdict.fraction
+        found.fraction = max(found.fraction, fraction)
         if self.trained:
             parts, by_sum = self.parts, self.recorder.score != "loss_per_token"
             by_sum &= len(self.trained) == 1
@@ -285,13 +287,16 @@ class CheckedLoss:
         known = [term for node, term in calls.items() if node in graph.reached]
         found.reached |= {k for k, term in enumerate(self.recorder.calls) if term in known}
         found.reads_graph = True
+        is_captured = verdict.problems == [Problem.UNOWNED]  # so the check has looked for coupling
         if verdict.couples is None:
             can_couple = bool(graph.border) and self.checks.can_probe
-            verdict.couples = can_couple and graph.couples_samples()
+            verdict.couples = (
+                not verdict.is_linear if is_captured else can_couple and graph.couples_samples()
+            )
             verdict.has_rows = not graph.border or self.recorder.trace.owners.inputs_have_rows()
         found.report(Problem.COUPLED if verdict.couples else None)
         # A loss without owners is weighted exactly if it separates the rows, and these are in order.
-        is_exact = verdict.problem in (Problem.HIDDEN, Problem.UNOWNED) and verdict.has_rows
+        is_exact = (is_captured or verdict.problem is Problem.HIDDEN) and verdict.has_rows
         found.report(None if is_exact else verdict.problem)
         found.report(None if graph.is_complete else verdict.problem or Problem.UNWEIGHTED)
         found.report(Problem.AMBIGUOUS if graph.has_ambiguous_rows() else None)

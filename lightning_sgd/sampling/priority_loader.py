@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Any
@@ -67,6 +67,7 @@ class PriorityDataLoader(DataLoader[Any]):
         """Whether this epoch's iterator has raised."""
         self._running_epoch: int | None = None
         self._warned = False
+        self._problems: Counter[str] = Counter()  # of all batches; empty for those without one
         self._kept_order: set[bool] = set()  # of the batches that could be traced
 
     @property
@@ -150,9 +151,15 @@ class PriorityDataLoader(DataLoader[Any]):
             self.collate_fn = users
 
     def _note(self, rows: BatchRows) -> None:
-        # A batch that cannot be traced, among others that can, is trained on without scores.
-        if not (rows.problem == REORDERED and False in self._kept_order):
+        self._problems[rows.problem] += 1
+        # A few equal samples must not end a run whose batches can be traced otherwise.
+        if rows.problem != REORDERED or self._problems[REORDERED] > self._problems[""]:
             check_rows(rows)
+        elif self._problems[REORDERED] == 1:
+            warn_at_user_line(
+                f"PrioritySampling neither weights nor scores a batch, because `collate_fn` makes {REORDERED}; "
+                f"{REMEDIES[REORDERED]}."
+            )
         if rows.is_known and rows.num_items > 2:
             self._kept_order.add(rows.order is None)
         # The samples of a single batch may be indistinguishable, as by equal labels.

@@ -1,4 +1,4 @@
-"""Programs in which a trace ends early: targets that the step writes into zeros, and texts that the collator encodes."""
+"""Programs whose trace has gaps: targets that the step writes into zeros, and texts that the collator encodes."""
 
 from __future__ import annotations
 
@@ -42,6 +42,7 @@ NEGATIVES = {
     "predicted": ["negative = ~positive & (logits[..., 0] <= logits[..., 0].mean(1, True) + 0.1)"],
 }
 _TOTAL = "(each[positive].sum() + each[negative].sum())"
+_ONE_IMAGE = "F.cross_entropy(a[k], b[k])"
 # Each with the count by which it averages the samples.
 LOSSES = {
     "dense": ("each.mean()", "1"),
@@ -57,9 +58,9 @@ LOSSES = {
     "selected_by_index": ("each[negative.nonzero(as_tuple=True)].sum() / len(x)", "1"),
     "selected_before_loss": ("F.cross_entropy(logits[kept], targets[kept])", "kept.sum()"),
     "hardest_anchors": ("each.masked_fill(positive, 0).topk(2, 1).values.mean()", "1"),
-    "stated": ("priority_mean((each * kept).sum(1) / kept.sum(1).clamp(min=1))", "1"),
+    "stated": ("priority_mean((each * kept).sum(1) / kept.sum(1).clamp(min=1), logits)", "1"),
     "stated_in_loop": (
-        "priority_mean(torch.stack([F.cross_entropy(a[k], b[k]) for a, b, k in zip(logits, targets, kept)]))",
+        f"priority_mean(torch.stack([{_ONE_IMAGE} for a, b, k in zip(logits, targets, kept)]), logits)",
         "1",
     ),
 }
