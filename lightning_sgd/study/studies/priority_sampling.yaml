@@ -13,13 +13,13 @@ methods:
     overrides:
       trainer.callbacks+: {class_path: PrioritySampling, init_args: {draw_every_n_batches: 8}}
     tune: *rates
-  Priority, unbiased:
+  Priority, biased:
     like: Shuffling
     control: Shuffling
     overrides:
       trainer.callbacks+:
         class_path: PrioritySampling
-        init_args: {draw_every_n_batches: 8, beta: 1.0, uniform_mix: 0.5}
+        init_args: {draw_every_n_batches: 8, beta: 0.5}
   Shuffling, short:
     like: Shuffling
     control: Shuffling
