@@ -61,6 +61,11 @@ class CollateFollower(Follower):
                 origin = own if known is None else Origin((known[1].rows[0] | 1 << position,))
                 self._parts[id(each)] = each, origin
 
+    @property
+    def has_shared_parts(self) -> bool:
+        """Whether several items hold the same object, as two draws of a sample may."""
+        return any(origin.rows[0].bit_count() > 1 for _, origin in self._parts.values())
+
     def origin(self, value: Any) -> Origin | None:
         """Return where a tensor, or any other part of an item, comes from."""
         known = self._parts.get(id(value))
@@ -282,8 +287,22 @@ class FollowedCollate:
             follower.layouts(unpacked, order),
             {k: x[order] for k, x in lengths.items()},
         )
+        if layouts and follower.has_shared_parts:
+            batch = _with_distinct_tensors(batch)
         rows = None if order == list(range(num)) else tuple(order)
         return FollowedBatch(batch, BatchRows(num, rows, layouts=layouts, lengths=lengths))
+
+
+def _with_distinct_tensors(batch: Any) -> Any:
+    """Replace each repetition of a tensor by an alias, because the step's trace goes by identity."""
+    seen: set[int] = set()
+
+    def distinct(leaf: Any) -> Any:
+        is_repeated = isinstance(leaf, Tensor) and id(leaf) in seen
+        seen.add(id(leaf))
+        return leaf.detach() if is_repeated and not leaf.requires_grad else leaf
+
+    return map_leaves(distinct, batch)
 
 
 def _unpacked(batch: Any) -> Any:

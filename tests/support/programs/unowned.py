@@ -89,13 +89,15 @@ def detection(d):
     )
     value, count = LOSSES[loss]
     d.classes += ["from lightning_sgd import priority_mean\n"] * loss.startswith("stated")
-    positions = None if count == "1" else count
+    positions = {"dense": "LENGTH", "hardest_anchors": "2"}.get(loss, count)
     d.term("anchor_loss", value, count=count, positions=positions, outputs=("logits",))
 
 
 def texts(d):
     """Classify strings, whose letters the collator counts, perhaps after it has sorted them."""
     d.is_coupled = False
+    # Of a sorting collator, few batches are scored, whose one size could not be told from a constant divisor.
+    d.extra = None
     d.sample.append(
         "letters = (kind + torch.randint(3, (int(torch.randint(2, 12, ())),))).tolist()"
     )
