@@ -193,11 +193,12 @@ def fit(
     *callbacks: Callback,
     make: Callable[[], LightningModule] = Model,
     num_epochs: int = NUM_EPOCHS,
+    shuffle: bool = True,
 ) -> LightningModule:
-    """Train a new model on shuffled batches."""
+    """Train a new model."""
     torch.manual_seed(seed)
     model = make()
-    loader = DataLoader(data, BATCH_SIZE, shuffle=True)
+    loader = DataLoader(data, BATCH_SIZE, shuffle=shuffle)
     make_trainer(folder, num_epochs, *callbacks).fit(model, loader)
     return model.eval()
 
@@ -334,21 +335,24 @@ def regression(_data: Images, num_seeds: int, folder: str) -> list[str]:
         "squared error, targets around 14": (y, partial(mlp, 10, 1)),
         "Gaussian likelihood, below zero": (standardized, lambda: Gaussian(mlp(10, 2).net)),
     }
-    titles = "mean loss", "relative loss", "group stands out", "gap in mean losses"
-    lines = [table_head("loss", "wrong", *titles)]
-    for (task, (targets, make)), fraction in product(tasks.items(), (0, 0.02, 0.1)):
-        precisions, counts = defaultdict(list), Counter[str]()
+    orders = {"scattered, shuffled": (0.02, 0.1), "in one stretch, not shuffled": (0.1,)}
+    settings = [(order, fraction) for order, fractions in orders.items() for fraction in fractions]
+    lines = [table_head("loss", "wrong targets", "mean loss", "relative loss")]
+    for (task, (targets, make)), (order, fraction) in product(tasks.items(), settings):
+        precisions = defaultdict(list)
         for seed in range(1, num_seeds + 1):
             noisy, wrong = corrupted(TensorDataset(inputs, targets[:, None]), fraction, seed)
+            shuffle = order == "scattered, shuffled"
+            if not shuffle:
+                rows = wrong.int().argsort().roll(len(wrong) // 2)
+                noisy = TensorDataset(*noisy[rows])
+                wrong = wrong[rows]
             monitor = HardSampleMonitor(save_figure=False)
-            fit(noisy, seed, folder, monitor, make=make, num_epochs=20)
+            fit(noisy, seed, folder, monitor, make=make, num_epochs=20, shuffle=shuffle)
             for name, scores in (("mean", monitor.scores), ("relative", monitor.ranking_scores)):
                 precisions[name].append(average_precision_score(wrong, scores))
-            counts["relative"] += monitor.findings[0].code == "wrong_labels"
-            counts["mean"] += score_gap(monitor.scores) > MIN_GAP
-        found = (f"{fmean(each):.2f}" if fraction else "–" for each in precisions.values())
-        said = (f"{counts[name]}/{num_seeds}" for name in ("relative", "mean"))
-        lines.append(table_row(task, f"{fraction:.0%}", *found, *said))
+        found = (f"{fmean(each):.2f}" for each in precisions.values())
+        lines.append(table_row(task, f"{fraction:.0%}, {order}", *found))
     return lines
 
 

@@ -194,7 +194,7 @@ CLAIMS = (
         (
             Finding(
                 "{:.2f} times fewer steps to the target accuracy than tuned shuffling",
-                speedup("Priority, unbiased", "Shuffling"),
+                speedup("Priority", "Shuffling"),
                 low=1.1,
                 otherwise="shuffling is as fast",
             ),

@@ -18,7 +18,7 @@ methods:
     tune: {optimizer.lr: [0.005, 0.01, 0.02, 0.04]}
   Priority, 1 rank:
     control: Shuffling, 1 rank
-    overrides: {trainer.callbacks+: PrioritySampling}
+    overrides: {trainer.callbacks+: &priority {class_path: PrioritySampling, init_args: {beta: 0.5}}}
     tune: {optimizer.lr: [0.005, 0.01, 0.02, 0.04]}
   Shuffling, 2 ranks:
     overrides: &two
@@ -30,7 +30,7 @@ methods:
     tune: {optimizer.lr: [0.01, 0.02, 0.04, 0.08]}
   Priority, 2 ranks:
     control: Shuffling, 2 ranks
-    overrides: {<<: *two, trainer.callbacks+: PrioritySampling}
+    overrides: {<<: *two, trainer.callbacks+: *priority}
     tune: {optimizer.lr: [0.01, 0.02, 0.04, 0.08]}
   Shuffling, 4 ranks:
     overrides: &four
@@ -42,5 +42,5 @@ methods:
     tune: {optimizer.lr: [0.02, 0.04, 0.08, 0.16]}
   Priority, 4 ranks:
     control: Shuffling, 4 ranks
-    overrides: {<<: *four, trainer.callbacks+: PrioritySampling}
+    overrides: {<<: *four, trainer.callbacks+: *priority}
     tune: {optimizer.lr: [0.02, 0.04, 0.08, 0.16]}
