@@ -484,7 +484,9 @@ class PriorityRun:
                     f"{found.error!r:.300}. The gradient may be biased towards hard samples; please report this."
                 )
         elif found.has_loss and not (found.is_scored or found.was_missed):
-            raise RuntimeError(self._rejection(found.problem, num_rows))
+            # Whether targets leave gaps depends on the batch, and a later one must not end the run.
+            if found.problem is not Problem.UNOWNED or not self.num_batches:
+                raise RuntimeError(self._rejection(found.problem, num_rows))
         self._note_corrections(found)
         found.report(Problem.COUNT if found.is_own_mean else None)
         is_passing = found.was_missed and found.problem is Problem.UNSCORED

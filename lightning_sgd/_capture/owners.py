@@ -120,7 +120,8 @@ def has_strays(traced: Tensor, shape: torch.Size, num_samples: int, is_ragged: b
     is_unowned = traced == NOBODY
     if not is_unowned.any():
         return False
-    if is_ragged or is_unowned.all() or shape[0] % num_samples:
+    # An index that reads only elements without an owner leaves a single one.
+    if is_ragged or traced.numel() == 1 or shape[0] % num_samples:
         return num_samples > 1
     return not bool((is_unowned | (traced == by_position(traced, shape, num_samples))).all())
 

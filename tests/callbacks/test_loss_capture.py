@@ -296,14 +296,14 @@ def balanced(m, x, y, mask):
 
 
 DECLINED = {
-    "a histogram of the batch": (load_balance, "not a sum over samples"),
-    "classes balanced in the batch": (balanced, "not a sum over samples"),
-    "MixUp": (mixup, "not a sum over samples"),
-    "centered outputs": (centered, "not a sum over samples"),
-    "standardized targets": (lambda m, x, y, mask: functional.mse_loss(m.net(x), x / x.std()), "not a sum"),
-    "frozen keys": (lambda m, x, y, mask: (m.net(x[:, 0]) @ x[:, 1].T).logsumexp(1).mean(), "not a sum over samples"),
-    "mean activation": (lambda m, x, y, mask: m.net(x[:, 0]).mean(0).square().sum(), "not a sum over samples"),
-    "hardest of the batch": (lambda m, x, y, mask: tokens(m, x, y).flatten().topk(B).values.mean(), "not a sum"),
+    "a histogram of the batch": (load_balance, "to a single sample"),
+    "classes balanced in the batch": (balanced, "to a single sample"),
+    "MixUp": (mixup, "to a single sample"),
+    "centered outputs": (centered, "to a single sample"),
+    "standardized targets": (lambda m, x, y, mask: functional.mse_loss(m.net(x), x / x.std()), "to a single sample"),
+    "frozen keys": (lambda m, x, y, mask: (m.net(x[:, 0]) @ x[:, 1].T).logsumexp(1).mean(), "to a single sample"),
+    "mean activation": (lambda m, x, y, mask: m.net(x[:, 0]).mean(0).square().sum(), "to a single sample"),
+    "hardest of the batch": (lambda m, x, y, mask: tokens(m, x, y).flatten().topk(B).values.mean(), "to a single sample"),
     "custom function": (lambda m, x, y, mask: Fused.apply(m.net(x)), "cannot be seen"),
     "symmetric without a target": (lambda m, x, y, mask: m.net(x).square().mean(), "change the batch size"),
 }  # fmt: skip
@@ -311,7 +311,7 @@ DECLINED = {
 
 @pytest.mark.parametrize(("loss", "reason"), DECLINED.values(), ids=DECLINED)
 def test_a_loss_without_a_value_per_sample_is_declined_with_its_reason(tmp_path, loss, reason):
-    with pytest.warns(NoEffectWarning, match=reason):
+    with pytest.warns(NoEffectWarning, match=f"{reason}.*priority_mean"):
         found = scores(tmp_path, Model(loss), loader=DataLoader(samples(), B, drop_last=True))
     assert found.isnan().all()
 
@@ -345,7 +345,7 @@ def test_a_loss_is_checked_again_at_intervals(tmp_path, monkeypatch):
 
     monkeypatch.setattr(loss_checks, "CHECK_EVERY", 5)
     scores(tmp_path, Model(loss), max_steps=5)
-    with pytest.warns(NoEffectWarning, match="not a sum over samples"):
+    with pytest.warns(NoEffectWarning, match="to a single sample"):
         scores(tmp_path, Model(loss), max_steps=6)
 
 
@@ -359,7 +359,7 @@ def test_a_loss_that_changes_its_form_is_checked_at_once(tmp_path, name):
         )
         return (first if m.global_step < 4 else DECLINED[name][0])(m, *batch)
 
-    with pytest.warns(NoEffectWarning, match="not a sum over samples"):
+    with pytest.warns(NoEffectWarning, match="to a single sample"):
         scores(tmp_path, Model(loss), max_steps=5)
 
 
@@ -453,7 +453,7 @@ def test_a_coupled_loss_behind_a_checkpoint_is_declined(tmp_path):
         z = checkpoint(m.net, x[:, 0], use_reentrant=False)
         return functional.cross_entropy(z - z.mean(0), y[:, 0])
 
-    with pytest.warns(NoEffectWarning, match="not a sum over samples"):
+    with pytest.warns(NoEffectWarning, match="to a single sample"):
         assert scores(tmp_path, Model(loss)).isnan().all()
 
 

@@ -252,8 +252,12 @@ def normalized(items):
     return torch.from_numpy(np.stack([np.asarray(item[0]) / 7 for item in items]))
 
 
+def with_noise(items):
+    return normalized(items) + torch.rand(len(items), 3, 4)
+
+
 def test_what_cannot_be_followed_is_not_known():
-    rows = FollowedCollate(normalized)(tensor_items()).rows
+    rows = FollowedCollate(with_noise)(tensor_items()).rows
     assert not rows.is_known
     assert not rows.problem
     assert len(rows) == NUM

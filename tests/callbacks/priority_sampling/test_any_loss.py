@@ -70,6 +70,12 @@ def penalty(net):
     return 0.1 * (start + torch.stack([p.norm() for p in net.parameters()]).sum() + anchored)
 
 
+def with_weighted_norm(net, x, y):
+    fractions = net.sample_weights / net.sample_weights.sum()
+    centered = net.body(x) - fractions @ net.body(x)
+    return entropy(net.head(centered / (fractions @ centered**2 + net.norm.eps).sqrt()), y)
+
+
 def with_features(net, x, y):
     logits, features = net(x)
     return entropy(logits, y) + features.square().mean(1)
@@ -140,7 +146,7 @@ LOSSES = {
     "flattened tokens": both(shares_flat_tokens),
     "two calls": mean_of(lambda net, x, y: by_hand(net, x, y) + by_hand(net, -x, y)),
     "repeated rows": (lambda net, x, y: cross_entropy(net(x).logits.repeat(2, 1), y.repeat(2)), by_hand),
-    "batch norm": mean_of(lambda net, x, y: entropy(net.head(net.norm(net.body(x))), y)),
+    "batch norm": (lambda net, x, y: entropy(net.head(net.norm(net.body(x))), y).mean(), with_weighted_norm),
     "learned temperature": mean_of(lambda net, x, y: entropy(net(x).logits / net.temperature, y)),
     "cosine head": mean_of(lambda net, x, y: entropy(linear(net(x).features, normalize(net.head.weight)), y)),
     "embedding": mean_of(lambda net, x, y: (net.table(y) * net.body(x)).sum(1).square()),
@@ -163,7 +169,7 @@ LOSSES = {
 def expected_gradients(net, draws, losses, penalized=False):
     data = Clusters()
     for draw in draws:
-        weights = 1 / (N * draw.probabilities.float())
+        weights = net.sample_weights = 1 / (N * draw.probabilities.float())
         loss = (weights * losses(net, data.x[draw.indices], data.y[draw.indices])).mean()
         total = loss + penalty(net) if penalized else loss
         yield net.flat(torch.autograd.grad(total, list(net.parameters()), allow_unused=True))
@@ -314,11 +320,11 @@ def of_nodes(net, x, y):
 @pytest.mark.parametrize(
     ("loss", "message"),
     [
-        (similarities, "not a sum over samples"),
-        (lambda net, x, y: net(x).logits.var(0).sum(), "not a sum over samples"),
+        (similarities, "to a single sample"),
+        (lambda net, x, y: net(x).logits.var(0).sum(), "to a single sample"),
         (lambda net, x, y: by_hand(net, x, y).mean() + of_nodes(net, x, y), "no dimension for its samples"),
         (lambda net, x, y: cross_entropy(net(x).logits, y) + of_nodes(net, x, y), "no dimension for its samples"),
-        (lambda net, x, y: by_hand(net, x, y).mean() ** net.temperature, "not a sum over samples"),
+        (lambda net, x, y: by_hand(net, x, y).mean() ** net.temperature, "to a single sample"),
         (lambda net, x, y: torch.dot(torch.stack([by_hand(net, x, y).mean()] * C), net.head.bias), "with a parameter"),
         (lambda net, x, y: by_hand(net, x.flip(0), y.flip(0)) @ torch.ones(len(x)), "cannot be seen"),
         (lambda net, x, y: net(x.expand(B, -1, -1)).logits.square().mean(), "change the batch size"),

@@ -186,11 +186,16 @@ def opaque(items):
     return torch.zeros(len(items)), x, y
 
 
+def opaque_and_random(items):
+    zeros, x, y = opaque(items)
+    return zeros, x + torch.rand(x.shape), 0 * y
+
+
 def test_an_order_that_cannot_be_known_is_taken_on_trust_with_one_warning(tmp_path):
     with pytest.warns(
         UserWarning, match="cannot tell whether `collate_fn` keeps the order"
     ) as caught:
-        fit(tmp_path, quiet(), data=loader(collate_fn=opaque), watch=False, max_epochs=2)
+        fit(tmp_path, quiet(), data=loader(collate_fn=opaque_and_random), watch=False, max_epochs=2)
     assert len([each for each in caught if "cannot tell" in str(each.message)]) == 1
 
 

@@ -59,7 +59,7 @@ def test_scores_and_weighted_losses_match_the_model_on_single_sequences(tmp_path
     module, _, _ = fit(tmp_path, callback, Constant(), DataLoader(SEQUENCES, 4, collate_fn=collate))
     expected = module.losses_one_by_one()
     torch.testing.assert_close(callback.run.sampler.table.scores, expected)
-    indices, weights = module.draw.indices, (8 * module.draw.probabilities) ** -0.5
+    indices, weights = module.draw.indices, (8 * module.draw.probabilities) ** -1
     masses = weights * torch.tensor([len(SEQUENCES[index]) - 1 for index in indices])
     weighted = weights.mean() * (masses * expected[indices]).sum() / masses.sum()
     assert module.losses[-1] == pytest.approx(weighted.item(), rel=1e-5)

@@ -132,4 +132,4 @@ def test_warm_up_is_compared_with_the_run_length(tmp_path, caplog, epochs, steps
     with caplog.at_level("INFO"):
         fit(tmp_path, quiet(warmup_epochs=2), max_epochs=epochs, max_steps=steps, **two_steps)
     assert ("PrioritySampling starts at step 5" in caplog.text) == is_flagged
-    assert "warmup_epochs=2, order=proportional, uniform_mix=0.3, beta=0.5" in caplog.text
+    assert "warmup_epochs=2, order=proportional, uniform_mix=0.5, beta=1" in caplog.text

@@ -43,3 +43,15 @@ def test_a_huge_loss_hides_no_later_one():
     found = relative(losses)
     assert found[30, 0] == pytest.approx(248)  # all samples so far
     assert found[31, 0] > 25
+
+
+@pytest.mark.parametrize("size", [1, 256])
+def test_only_neighboring_samples_are_compared_with_the_lowest_mean(size):
+    def last(indices):
+        running = RunningLoss()
+        losses = np.repeat([2.0, 20.0], 2048)
+        batches = zip(losses.reshape(-1, size), indices.reshape(-1, size), strict=True)
+        return [running.relative(*batch) for batch in batches][-1]
+
+    np.testing.assert_allclose(last(np.arange(4096)), 10)
+    np.testing.assert_allclose(last(np.random.default_rng(0).permutation(4096)), 1, rtol=1e-3)
