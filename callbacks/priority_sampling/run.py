@@ -485,7 +485,8 @@ class PriorityRun:
                 )
         elif found.has_loss and not (found.is_scored or found.was_missed):
             # Whether targets leave gaps depends on the batch, and a later one must not end the run.
-            if found.problem is not Problem.UNOWNED or not self.num_batches:
+            is_tolerated = found.problem is Problem.UNOWNED and self.num_batches > 0
+            if not is_tolerated:
                 raise RuntimeError(self._rejection(found.problem, num_rows))
         self._note_corrections(found)
         found.report(Problem.COUNT if found.is_own_mean else None)

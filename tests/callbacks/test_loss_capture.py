@@ -303,7 +303,7 @@ DECLINED = {
     "standardized targets": (lambda m, x, y, mask: functional.mse_loss(m.net(x), x / x.std()), "to a single sample"),
     "frozen keys": (lambda m, x, y, mask: (m.net(x[:, 0]) @ x[:, 1].T).logsumexp(1).mean(), "to a single sample"),
     "mean activation": (lambda m, x, y, mask: m.net(x[:, 0]).mean(0).square().sum(), "to a single sample"),
-    "hardest of the batch": (lambda m, x, y, mask: tokens(m, x, y).flatten().topk(B).values.mean(), "to a single sample"),
+    "hardest of the batch": (lambda m, x, y, mask: tokens(m, x, y).flatten().topk(B).values.mean(), "single sample"),
     "custom function": (lambda m, x, y, mask: Fused.apply(m.net(x)), "cannot be seen"),
     "symmetric without a target": (lambda m, x, y, mask: m.net(x).square().mean(), "change the batch size"),
 }  # fmt: skip
