@@ -27,8 +27,8 @@ trainer:
     # Enable priority sampling; all arguments are optional.
     - class_path: lightning_sgd.PrioritySampling
       init_args:
-        beta: 0.5                   # 1.0 for an unbiased gradient; then uniform_mix: 0.5
-        uniform_mix: 0.3            # fraction of samples drawn uniformly
+        beta: 1.0                   # unbiased; 0.5 can be faster, but inflates rare probabilities
+        uniform_mix: 0.5            # fraction of samples drawn uniformly
         warmup_epochs: 1
     - class_path: lightning.pytorch.callbacks.ModelCheckpoint
       init_args:

@@ -43,7 +43,8 @@ class HardSampleMonitor(Monitor):
 
     A model fits a mislabeled sample late or never, so its mean loss stays high. The losses are those of the real
     training steps: a sample's loss is the one that it would have in a batch of its own. That is checked on the step,
-    and a loss for which it fails causes a warning. There is no extra forward pass, no sample is dropped, and training
+    and a loss for which it fails causes a warning; :func:`~lightning_sgd.priority_mean` then states the losses. With
+    in-batch negatives, a pair's loss is its row. There is no extra forward pass, no sample is dropped, and training
     is bitwise identical, except that a compiled loss gets a graph break. The closing message names the samples to
     inspect, first those whose loss is not finite. It says if a class is hard as a whole, or the run too short to tell.
 

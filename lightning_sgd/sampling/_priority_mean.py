@@ -9,10 +9,10 @@ from lightning_sgd._inputs.validation import expect
 
 
 def priority_mean(losses: Tensor, outputs: Tensor | None = None) -> Tensor:
-    """The mean of the losses of a batch, with the weights of priority sampling where that is on.
+    """State the loss of each sample of a batch, and return their mean.
 
-    It tells :class:`~lightning_sgd.PrioritySampling` the losses of the samples, where it cannot see them, as
-    behind compiled code. Without that callback it is ``losses.mean()``.
+    It tells :class:`~lightning_sgd.HardSampleMonitor` and :class:`~lightning_sgd.PrioritySampling` the losses that they
+    cannot find themselves, as those of a detector. The latter weights the mean; otherwise it is ``losses.mean()``.
 
     Args:
         losses: One for each sample, of shape (b,).

@@ -280,7 +280,7 @@ def check_table_settings(
     """Reject settings of :class:`PriorityTable` that are out of range."""
     expect_one_of(order, Order, "order")
     expect_one_of(unseen, Unseen, "unseen")
-    remedy = "0.3 is the default; with beta=1 and a large learning rate take 0.5 or more."
+    remedy = "Omit it for the default; with beta=1, take 0.5 or more."
     expect(0 <= uniform_mix <= 1, "uniform_mix", "in [0, 1]", uniform_mix, remedy)
     for name, value in (("alpha", alpha), ("offset", offset)):
         expect(
