@@ -103,7 +103,7 @@ def _priority(results: Results) -> list[str]:
         *("–", results.points("priority_sampling", "Priority"), "–"),
         (
             f"On balanced data, the speedup to a fixed accuracy at the same schedule is {steps:.2f}× in steps and "
-            f"{seconds:.2f}× in seconds. It is higher [at equal final accuracy](methods/priority_sampling.md#results)"
+            f"{seconds:.2f}× in seconds. See also the results [with rare cases](methods/priority_sampling.md#results)"
         ),
     ]
 

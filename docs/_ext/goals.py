@@ -110,16 +110,17 @@ def _rare_cases(file: Path) -> Goal:
     def speedup(method: str, unit: str) -> str:
         return f"{float(column(file, unit, 'Rare conditions', method)[0][:-1]):.1f}×"
 
-    ours = speedup("PrioritySampling", "In steps")
+    ours, seconds = (speedup("PrioritySampling", unit) for unit in ("In steps", "In seconds"))
+    biased = speedup("PrioritySampling, β", "In steps")
     return Goal(
         "Learn rare cases that have no label",
         "[`PrioritySampling`](methods/priority_sampling.md)",
-        f"{ours} fewer steps on constructed data with rare cases; balancing clusters of the data gives "
-        f"{speedup('Cluster-balanced', 'In steps')}",
-        "Slower steps; little gain on balanced data, and none when only a last block is fine-tuned",
+        f"{ours} fewer steps on constructed data with rare cases, and {biased} with `beta: 0.5`; balancing clusters of "
+        f"the data gives {speedup('Cluster-balanced', 'In steps')}",
+        "Slower steps, which can outweigh the gain; `beta: 0.5` inflates the probabilities of rare events",
         "**Rare cases.** On a variant of Fashion-MNIST that we built to have rare, unlabeled cases, `PrioritySampling` "
-        f"reaches the accuracy of shuffling [in {ours} fewer steps](methods/priority_sampling.md#results). "
-        "Each step is a little slower, and there is little gain on balanced data.",
+        f"reaches the accuracy of shuffling [in {ours} fewer steps](methods/priority_sampling.md#results), but at "
+        f"{seconds} the speed in seconds. With `beta: 0.5`, which biases the model, it needs {biased} fewer steps.",
     )
 
 

@@ -104,8 +104,8 @@ class OwnerTracer:
 
     def inputs_have_rows(self) -> bool:
         """Return whether no input of the model is known to have its samples reordered or in another dimension."""
-        found = (ids.cpu() for each in self.inputs if (ids := each.ids()) is not None)
-        return all(self.are_rows(ids) for ids in found if ids.numel() == len(self.rows))
+        found = (ids for each in self.inputs if (ids := each.ids()) is not None)
+        return all(self.are_rows(ids.cpu()) for ids in found if ids.numel() == len(self.rows))
 
     def note(
         self,
