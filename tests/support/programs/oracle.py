@@ -154,7 +154,9 @@ class Batch:
             for term, counts in zip(self.terms, self.counts, strict=True)
         ]
         for k, term in enumerate(self.terms):
-            if (pairs := evaluate(term.pairs, whole)) is not None:
+            with oracle.precision():
+                pairs = evaluate(term.pairs, whole)
+            if pairs is not None:
                 self.values[k] = [
                     evaluate(term.value, whole | {"batch_loss": pair}).double() for pair in pairs
                 ]
