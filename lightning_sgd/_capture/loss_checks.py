@@ -169,7 +169,9 @@ def _problem_of_owners(term: Term, num_samples: int) -> Problem | None:
         return None
     if SEVERAL in traced:
         return Problem.COUPLED
-    return Problem.UNOWNED if has_strays(traced, term.shape, num_samples, term.is_ragged) else None
+    return (
+        Problem.UNOWNED if has_strays(traced, term.shape, num_samples, term.is_selected) else None
+    )
 
 
 class _Check:

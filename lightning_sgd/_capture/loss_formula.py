@@ -109,6 +109,7 @@ class Term(Formula):
         reducer: The node whose first input is the elements.
         has_positions: Whether it is a cross-entropy over tokens or pixels.
         is_ragged: Whether its samples have different numbers of elements.
+        is_selected: Whether an index has picked its elements.
         counted: The sum of which elements count, that is, are not ignored or 0, if a factor or padding needs it.
         target: Its classes, if they have no trace.
         scales: By which the step has multiplied the elements.
@@ -131,6 +132,7 @@ class Term(Formula):
     reducer: Node | None = None
     has_positions: bool = False
     is_ragged: bool = False
+    is_selected: bool = False
     counted: Term | None = None
     target: Tensor | None = None
     scales: Sequence[Scale] = ()

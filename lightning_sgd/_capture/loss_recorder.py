@@ -272,7 +272,8 @@ class LossRecorder:
         if ids is None:
             has_rows = not self.only_observes and shape[0] == self.num_samples
             return has_rows and not is_of_parameters(args[0])
-        if ids.is_cpu and has_strays(ids, shape, self.num_samples, is_ragged=False):
+        is_selected = self.trace.owners.is_selected(args)
+        if ids.is_cpu and has_strays(ids, shape, self.num_samples, is_selected):
             return False
         is_by_row = kwargs.get("reduction") != "batchmean" or ids.shape[1:].numel() == 1
         return is_by_row and not (
@@ -402,6 +403,7 @@ class LossRecorder:
         has_graph = torch.is_grad_enabled() and not internals.is_recomputed()
         term.kind = Kind.REDUCTION if has_graph else Kind.RECOMPUTED
         term.is_ragged = self.trace.owners.is_ragged(args)
+        term.is_selected = self.trace.owners.is_selected(args)
         term.has_positions = _has_positions(function, args, elements.shape, self.num_samples)
         term.has_positions |= term.is_ragged and has_class_targets(function, {"target": args[1]})
         return term

@@ -62,10 +62,11 @@ class Owners:
     Attributes:
         owner: Of all elements, if that was given in place of a function.
         is_ragged: Whether the number of elements may differ between samples.
+        is_selected: Whether an index has picked the elements, so that their positions say nothing.
         span: Number of values that were averaged into each element.
     """
 
-    __slots__ = "_ids", "_pending", "depth", "is_ragged", "owner", "shape", "span"
+    __slots__ = "_ids", "_pending", "depth", "is_ragged", "is_selected", "owner", "shape", "span"
 
     def __init__(
         self,
@@ -80,7 +81,9 @@ class Owners:
         )
         self._ids: Tensor | None = None
         self.shape, self.is_ragged, self.span, self.depth = tensor.shape, is_ragged, 1, 1
+        self.is_selected = False
         for each in parents:
+            self.is_selected |= each.is_selected
             self.is_ragged |= each.is_ragged
             self.span, self.depth = max(self.span, each.span), max(self.depth, each.depth + 1)
         if self.depth > _MAX_DEPTH:  # bounds the recursion
@@ -112,7 +115,7 @@ def by_position(traced: Tensor, shape: torch.Size, num_samples: int) -> Tensor:
     return blocks.view(shape[:1] + (1,) * (len(shape) - 1))
 
 
-def has_strays(traced: Tensor, shape: torch.Size, num_samples: int, is_ragged: bool) -> bool:
+def has_strays(traced: Tensor, shape: torch.Size, num_samples: int, is_selected: bool) -> bool:
     """Return whether some elements have no owner, and the others do not show that :func:`by_position` gives it.
 
     That reads the owners, and so waits for their device.
@@ -121,7 +124,7 @@ def has_strays(traced: Tensor, shape: torch.Size, num_samples: int, is_ragged: b
     if not is_unowned.any():
         return False
     # An index that reads only elements without an owner leaves a single one.
-    if is_ragged or traced.numel() == 1 or shape[0] % num_samples:
+    if is_selected or traced.numel() == 1 or shape[0] % num_samples:
         return num_samples > 1
     return not bool((is_unowned | (traced == by_position(traced, shape, num_samples))).all())
 

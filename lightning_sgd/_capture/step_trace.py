@@ -337,6 +337,7 @@ class StepTrace:
             term = self.add_term(result, values, ids, 1.0 if name == "mean" else None, kept)
             term.edges, term.reducer = edges_of([elements]), result.grad_fn
             term.is_ragged = self.owners.is_ragged([elements])
+            term.is_selected = self.owners.is_selected([elements])
         return is_term
 
     def _begin(

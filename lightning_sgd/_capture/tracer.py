@@ -41,12 +41,18 @@ def trace(call: Call) -> list[Owners | None]:
         return [None] * len(call.results)
     compute = cache(compute) if len(call.results) > 1 else compute
     is_ragged = call.name in ("getitem", "masked_select") and selects(*call.args[:2])
-    return [
+    found = [
         Owners(each, partial(_part, compute, k), call.parents, is_ragged)
         if isinstance(each, Tensor) and not each.is_nested
         else None
         for k, each in enumerate(call.results)
     ]
+    if (first := found[0]) is not None:
+        first.is_selected |= is_ragged or call.name in ("index_select", "take")
+        if call.name in ("setitem", "stack"):  # the result has places of its own
+            target = call.owners_of(call.args[0])
+            first.is_selected = target is not None and target.is_selected
+    return found
 
 
 def _part(compute: Callable[[], Any], position: int) -> Any:
@@ -91,6 +97,10 @@ class OwnerTracer:
     def is_ragged(self, operands: Sequence[Any]) -> bool:
         """Return whether a mask or the collate function gave the samples different numbers of elements."""
         return any(each.is_ragged for each in self.table.among(operands))
+
+    def is_selected(self, operands: Sequence[Any]) -> bool:
+        """Return whether an index has picked the elements of any operand."""
+        return any(each.is_selected for each in self.table.among(operands))
 
     def assign(self, tensor: Tensor, ids: Tensor | None, operands: Sequence[Any] = ()) -> None:
         """Set the owners of a tensor that was computed from ``operands``."""
