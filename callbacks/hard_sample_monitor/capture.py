@@ -142,7 +142,8 @@ class LossCapture:
             unseen = _REPLACED if self._loaded else NO_INDICES
             self.problem = _NO_INTEGERS if has_keys else unseen
         elif traced.rows.problem:
-            self.problem = f"`collate_fn` makes {traced.rows.problem}. That is not supported; {REMEDIES[traced.rows.problem]}"
+            rows = traced.rows.problem
+            self.problem = f"`collate_fn` makes {rows}. That is not supported; {REMEDIES[rows]}"
         elif len(traced.rows):
             self._current = traced
             self.assumed_order |= not traced.rows.is_known

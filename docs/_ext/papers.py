@@ -198,7 +198,7 @@ HEADLINES = (
         *("priority_sampling", "Prioritization trains faster", "PrioritySampling"),
         Cell("{:.0f}, {:.0f} and {:.0f} steps to 84% on 1, 2 and 4 ranks", *_by_ranks("Priority")),
         Cell("Shuffling: {:.0f}, {:.0f} and {:.0f}", *_by_ranks("Shuffling")),
-        "The authors' rule is unknown. Ours, with `beta: 0.5`, scales linearly on this balanced data, but so does shuffling.",
+        "The authors' rule is unknown. With `beta: 0.5`, ours scales linearly on balanced data, but so does shuffling.",
     ),
     Headline(
         *("adversarial_training", "A sufficiently wide network", "AdversarialTraining"),
