@@ -100,7 +100,7 @@ def measure(sampler: str, is_planned: bool, seed: int) -> tuple[float, float]:
     with torch.no_grad():
         predicted = module.eval()(inputs).softmax(1)[:, 1].mean()
         std, mean = torch.std_mean(module.first(inputs), 0)
-        errors = (module.norm.running_mean - mean) / std
+        errors = (module.norm.get_buffer("running_mean") - mean) / std
     return float(predicted / events.float().mean()), float(errors.square().mean().sqrt())
 
 

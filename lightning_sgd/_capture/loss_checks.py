@@ -55,7 +55,7 @@ class Problem(Enum):
     def explanation(self) -> str:
         """The reason and the remedy, without the last period."""
         if self is Problem.UNTRACED:  # needs none
-            return self.value
+            return str(self.value)
         return f"{self.value}. To state one loss per sample, return `lightning_sgd.priority_mean(losses)`"
 
 

@@ -70,7 +70,7 @@ class _WeightedMoments(torch.autograd.Function):
         return mean, (fractions[:, None] * squares).sum(0)
 
     @staticmethod
-    def backward(ctx: Any, mean_grad: Tensor, var_grad: Tensor) -> tuple[Tensor, None]:  # type: ignore[override]  # one per output
+    def backward(ctx: Any, mean_grad: Tensor, var_grad: Tensor) -> tuple[Tensor, None]:
         inputs, fractions, mean = ctx.saved_tensors
         positions = (..., *[None] * (inputs.ndim - 2))
         per_value = fractions[:, None] / inputs.shape[2:].numel()
