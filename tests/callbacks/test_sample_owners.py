@@ -97,16 +97,30 @@ def test_mined_negatives_get_the_weight_of_their_image(tmp_path):
     assert not draws[-1].is_uniform
 
 
-@pytest.mark.parametrize("indices", [range(24), [0, 1, 0, 2, 2, 3, 1, 4]], ids=["once", "repeated"])
-def test_the_detector_of_the_guide_scores_each_image(tmp_path, root, indices):
+def test_the_detector_of_the_guide_scores_each_image(tmp_path, root):
     guide = (root / "docs/hard_samples.md").read_text(encoding="utf-8")
     namespace = {"torch": torch, "lightning_sgd": lightning_sgd}
     exec(re.search(r"```python\n(def training_step.*?)```", guide, re.DOTALL)[1], namespace)
     step, data = namespace["training_step"], images()
-    loader = DataLoader(data, B, sampler=list(indices), collate_fn=as_lists)
+    loader = DataLoader(data, B, shuffle=True, collate_fn=as_lists)
     monitor = fit(tmp_path, HardSampleMonitor, model := Model(step), loader)
-    alone = torch.stack([step(model, as_lists([data[i]])) for i in indices])
-    torch.testing.assert_close(monitor.scores[list(indices)], alone.detach())
+    alone = torch.stack([step(model, as_lists([each])) for each in data])
+    torch.testing.assert_close(monitor.scores, alone.detach())
+
+
+def test_two_draws_that_share_their_tensors_are_told_apart(tmp_path):
+    def step(model, batch):
+        logits = torch.cat(
+            [model.net(x)[boxes["anchors"]] for x, boxes in zip(*batch, strict=True)]
+        )
+        classes = torch.cat([boxes["classes"] for boxes in batch[1]])
+        return cross_entropy(logits, classes, reduction="sum")
+
+    data = images()[:5]
+    loader = DataLoader(data, B, sampler=[0, 1, 0, 2, 2, 3, 1, 4], collate_fn=as_lists)
+    monitor = fit(tmp_path, HardSampleMonitor, model := Model(step), loader)
+    alone = torch.stack([step(model, as_lists([each])) for each in data])
+    torch.testing.assert_close(monitor.scores, alone.detach())
 
 
 # Collators.
