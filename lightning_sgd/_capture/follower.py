@@ -38,7 +38,7 @@ from lightning_sgd._capture.rules import (
     rule_of,
 )
 from lightning_sgd._capture.tracer import results_of, trace
-from lightning_sgd._tensors.batches import tensors_in
+from lightning_sgd._tensors.batches import Place, children, tensors_in
 
 Candidates: TypeAlias = int
 """Items that something may come from: bit k is set for item k, and 0 is unknown."""
@@ -113,7 +113,8 @@ class Follower(TorchFunctionMode):
             if origin is None or tensor.is_nested or not origin.rows:
                 continue
             # Two draws of a sample share their tensors, so a position in a list decides between them.
-            keys = [int(key) for key in place if key.isdigit()]
+            is_shared = origin.rows[0].bit_count() > 1
+            keys = _positions(batch, place, len(order)) if is_shared else []
             hints = [keys] if origin.dim is None else [[k] for k in range(len(origin.rows))]
             rows = [_row_of(*each, order) for each in zip(origin.rows, hints, strict=True)]
             is_usual = origin.dim == 0 and not origin.sizes and rows == list(range(len(order)))
@@ -277,6 +278,17 @@ def _with_row(origin: Origin | None, target: Tensor, index: Any, item: Candidate
     rows = list(origin.rows) if origin and origin.dim == dim else [0] * target.shape[dim]
     rows[row] = item & (rows[row] or item) if len(entries) > 1 else item
     return Origin(tuple(rows), dim) if rows[row] else _MERGED
+
+
+def _positions(batch: Any, place: Place, num_rows: int) -> list[int]:
+    """Return the positions of a place in those lists that have one entry for each row."""
+    positions = []
+    for key in place:
+        entries = children(batch)
+        if key.isdigit() and len(entries) == num_rows:
+            positions.append(int(key))
+        batch = entries[key]
+    return positions
 
 
 def _row_of(candidates: Candidates, hints: Sequence[int], order: Sequence[int]) -> int | None:
