@@ -12,7 +12,7 @@ from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleT
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.utils._python_dispatch import (
     _get_current_dispatch_mode,
     _pop_mode_temporarily,
@@ -35,7 +35,7 @@ _WRAPPERS = MethodType, BuiltinMethodType, partial
 
 
 @contextmanager
-def generators_kept(module: nn.Module, *others: object) -> Iterator[None]:
+def generators_kept(module: object, *others: object) -> Iterator[None]:
     """Restore each ``torch.Generator`` that the block draws from, and all generators that the objects' code names.
 
     Draws from those of NumPy and Python cannot be intercepted, so these are looked for in globals, closures and

@@ -98,7 +98,7 @@ def _collate_state_kept(collate: Collate) -> Iterator[None]:
     with (
         random_states_kept([]),
         module_state_kept(no_module, datamodule=owner),
-        generators_kept(no_module, collate),
+        generators_kept(owner, collate),
     ):
         yield
 

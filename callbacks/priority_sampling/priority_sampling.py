@@ -6,7 +6,7 @@ import math
 from collections import deque
 from collections.abc import Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
@@ -102,10 +102,10 @@ class PrioritySampling(Reporter, TrainerCallback):
             with respect to the last linear layer. ``loss``. ``loss_per_token``: mean over the labels that are not
             ignored; use it for text, where the other scores grow with length. ``grad_norm``: exact, with one backward
             pass per sample. ``rho``: loss minus ``irreducible_losses``. Or a function of batch and outputs.
-        beta: 1 for an unbiased model, 0 for no weights [β]. ``auto`` is 1, or the value in the checkpoint that a run
+        beta: 1 for an unbiased model, 0 for no weights [β]. By default 1, or the value in the checkpoint that a run
             resumes from.
         beta_end: Anneal β linearly from ``beta`` to this value over the run.
-        uniform_mix: Fraction of draws that are uniform; weights are at most its −β-th power [λ]. ``auto`` is 0.5 if β
+        uniform_mix: Fraction of draws that are uniform; weights are at most its −β-th power [λ]. By default 0.5 if β
             is 1 and otherwise 0.3, or the value in the checkpoint.
         alpha: Exponent of the scores [α]; 0.5 to 0.7 for losses.
         offset: Offset added to every score, relative to the mean score [ε].
@@ -159,9 +159,9 @@ class PrioritySampling(Reporter, TrainerCallback):
     def __init__(
         self,
         score: ScoreName | ScoreFunction = "grad_norm_bound",
-        beta: float | Literal["auto"] = "auto",
+        beta: float | None = None,
         beta_end: float | None = None,
-        uniform_mix: float | Literal["auto"] = "auto",
+        uniform_mix: float | None = None,
         alpha: float = 1.0,
         offset: float = 1e-3,
         order: Order = "proportional",
@@ -183,7 +183,7 @@ class PrioritySampling(Reporter, TrainerCallback):
         self.score, self.weight_norm, self.selection = score, weight_norm, selection
         self.beta_end, self.pressure_end = beta_end, pressure_end
         given = {"beta": beta, "uniform_mix": uniform_mix}
-        self._automatic = [name for name, value in given.items() if value == "auto"]
+        self._automatic = [name for name, value in given.items() if value is None]
         self.refresh_every_n_epochs = refresh_every_n_epochs
         self.irreducible_losses = irreducible_losses
         self.seed, self.save_figure = seed, save_figure
@@ -444,7 +444,7 @@ class PrioritySampling(Reporter, TrainerCallback):
         return {**self.settings, **{name: getattr(self, name) for name in (*names, *more)}}
 
     def _choose(self, stored: Mapping[str, float]) -> None:
-        """Set the arguments that are ``auto``, to the choices of a checkpoint if there are any."""
+        """Set the arguments that were omitted, to the choices of a checkpoint if there are any."""
         if "beta" in self._automatic:
             self.beta = stored.get("beta", 1.0)
         if "uniform_mix" in self._automatic:

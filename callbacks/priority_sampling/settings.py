@@ -24,7 +24,7 @@ from lightning_sgd._tensors.distributed import gather_numbers
 from lightning_sgd.functional.sampling.priority_sampling import WeightNorm
 
 STORED_DEFAULTS = {"beta": 0.5, "uniform_mix": 0.3}
-"""What ``auto`` stands for in a state key, and in a checkpoint of 0.7.0 or earlier, which stores no choice."""
+"""Stand for omitted arguments in a state key, and in a checkpoint of 0.7.0 or earlier, which stores no choice."""
 _SAFE_MIX = 0.3
 _AT_LEAST_ONE = {
     "refresh_every_n_epochs": "Omit it for the default.",
@@ -95,8 +95,8 @@ def warn_of_settings(given: Mapping[str, Any], stated: Mapping[str, float]) -> N
     """Warn of settings that change nothing, and of such that may diverge.
 
     Args:
-        given: All arguments, with the choices for ``auto``.
-        stated: β and λ, with ``STORED_DEFAULTS`` in place of ``auto``.
+        given: All arguments, with the choices for omitted ones.
+        stated: β and λ, with ``STORED_DEFAULTS`` in place of omitted ones.
     """
     mix, beta = given["uniform_mix"], max(given["beta"], given["beta_end"] or 0.0)
     if given["selection"] is not None:
