@@ -228,7 +228,8 @@ class LossCapture:
                 f"of an internal error, {found.error!r:.300}; please report this",
             )
         elif found.problem and (found.scores is None or found.fraction > _MAX_LEFT_OUT):
-            found.scores, self.problem = None, f"its loss {found.problem.explanation}"
+            found.scores = None
+            self.problem = f"its loss {found.problem.explanation}"
         elif found.problem and not self._has_warned_of_term:
             self._note_left_out(found.problem, found.fraction)
         return output

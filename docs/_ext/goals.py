@@ -119,8 +119,9 @@ def _rare_cases(file: Path) -> Goal:
         f"the data gives {speedup('Cluster-balanced', 'In steps')}",
         "Slower steps, which can outweigh the gain; `beta: 0.5` inflates the probabilities of rare events",
         "**Rare cases.** On a variant of Fashion-MNIST that we built to have rare, unlabeled cases, `PrioritySampling` "
-        f"reaches the accuracy of shuffling [in {ours} fewer steps](methods/priority_sampling.md#results), but at "
-        f"{seconds} the speed in seconds. With `beta: 0.5`, which biases the model, it needs {biased} fewer steps.",
+        f"reaches the accuracy of shuffling [in {ours} fewer steps](methods/priority_sampling.md#results), but its "
+        f"steps are slower, so the run has only {seconds} the speed. "
+        f"With `beta: 0.5`, which biases the model, it needs {biased} fewer steps.",
     )
 
 

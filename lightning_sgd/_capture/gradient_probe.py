@@ -44,6 +44,7 @@ class GradientProbe:
         self,
         graph: LossGraph,
         lookups: AbstractSet[Node] = frozenset(),
+        *,
         skips_negatives: bool = False,
     ) -> None:
         self._skips_negatives = skips_negatives

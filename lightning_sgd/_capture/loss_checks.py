@@ -106,7 +106,7 @@ class LossChecks:
         history: Of the factors and the padding of the loss; plain values, for a checkpoint.
     """
 
-    def __init__(self, accepts_pairs: bool = False) -> None:
+    def __init__(self, *, accepts_pairs: bool = False) -> None:
         self.can_probe = True
         self._accepts_pairs = accepts_pairs
         self._period, self._verdicts = -1, dict[Hashable, Verdict]()
@@ -169,9 +169,9 @@ def _problem_of_owners(term: Term, num_samples: int) -> Problem | None:
         return None
     if SEVERAL in traced:
         return Problem.COUPLED
-    return (
-        Problem.UNOWNED if has_strays(traced, term.shape, num_samples, term.is_selected) else None
-    )
+    if has_strays(traced, term.shape, num_samples, term.is_selected):
+        return Problem.UNOWNED
+    return None
 
 
 class _Check:
@@ -185,7 +185,9 @@ class _Check:
         batch: Any,
     ) -> None:
         self.loss, self.parts, self.layouts = loss.detach(), parts, layouts
-        self.graph, self.probes, self.batch = graph, probes, batch
+        self.graph = graph
+        self.probes = probes
+        self.batch = batch
         self.terms = {part: k for k, part in enumerate(parts) if isinstance(part, Term)}
         self.verdict = Verdict()
         self.credited: dict[Term, Tensor] = {}
@@ -218,6 +220,7 @@ class _Check:
     def _separates(
         self, credited: Mapping[Term, Tensor], num_layers: float, probe: int = 0
     ) -> bool:
+        """Run one of the probes; the second, if there is one, skips in-batch negatives."""
         probed = {term: ids for term, ids in credited.items() if term.kind is not Kind.STATED}
         return not self.probes or self.probes[probe].separates(probed, num_layers)
 
@@ -313,8 +316,10 @@ class _Check:
             leaves[part] = torch.stack([x * part.value.to(dtype) for x in (1, 0, 1, 1, 1)])
         varied = [*self.credited, *self.unowned]
         for k, term in enumerate(varied):
-            value, other = term.value.to(dtype), 0.3 + 1 / (k + 2)
-            factors = 1, int(term in self.credited), 2, 1 + other, 2 + other
+            value = term.value.to(dtype)
+            other = 0.3 + 1 / (k + 2)
+            if_kept = 1 if term in self.credited else 0
+            factors = 1, if_kept, 2, 1 + other, 2 + other
             leaves[term] = torch.stack([x * value for x in factors])
         try:
             values = evaluate(parts, leaves) if varied else None

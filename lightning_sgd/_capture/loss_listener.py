@@ -149,7 +149,10 @@ class LossListener:
     """
 
     def __init__(self, module: LightningModule, score: ScoreName | ScoreFunction | None) -> None:
-        self.module, self._score, self.checks = module, score, LossChecks(score is None)
+        self.module = module
+        self._score = score
+        # Importance weights cannot correct a loss with in-batch negatives, so only an observer accepts one.
+        self.checks = LossChecks(accepts_pairs=score is None)
         self._watches_hooks = bool(internals.missing(internals.UNPACK_HOOK))
         self._has_begun = False
         # Weights must reach a term in the step in which it first appears.

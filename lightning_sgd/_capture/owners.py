@@ -116,9 +116,10 @@ def by_position(traced: Tensor, shape: torch.Size, num_samples: int) -> Tensor:
 
 
 def has_strays(traced: Tensor, shape: torch.Size, num_samples: int, is_selected: bool) -> bool:
-    """Return whether some elements have no owner, and the others do not show that :func:`by_position` gives it.
+    """Return whether there are elements without an owner that :func:`by_position` must not assign.
 
-    That reads the owners, and so waits for their device.
+    It may assign them if no index has selected the elements, and if it agrees with all known owners.
+    This reads the owners, and so waits for their device.
     """
     is_unowned = traced == NOBODY
     if not is_unowned.any():

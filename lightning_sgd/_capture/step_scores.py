@@ -124,7 +124,7 @@ class CheckedLoss:
         """Give each sample the loss that it would have alone."""
         found, verdict = self.found, self.verdict
         found.report(verdict.problem)
-        # The traced rest of such a loss, as of the positive anchors, would pass for all of it.
+        # Scores from the other terms alone, such as the positive anchors, would misrank the samples.
         fraction = 1.0 if Problem.UNOWNED in verdict.problems else verdict.fraction
         found.fraction = max(found.fraction, fraction)
         if self.trained:
@@ -289,10 +289,11 @@ class CheckedLoss:
         found.reads_graph = True
         is_captured = verdict.problems == [Problem.UNOWNED]  # so the check has looked for coupling
         if verdict.couples is None:
-            can_couple = bool(graph.border) and self.checks.can_probe
-            verdict.couples = (
-                not verdict.is_linear if is_captured else can_couple and graph.couples_samples()
-            )
+            if is_captured:
+                verdict.couples = not verdict.is_linear
+            else:
+                can_couple = bool(graph.border) and self.checks.can_probe
+                verdict.couples = can_couple and graph.couples_samples()
             verdict.has_rows = not graph.border or self.recorder.trace.owners.inputs_have_rows()
         found.report(Problem.COUPLED if verdict.couples else None)
         # A loss without owners is weighted exactly if it separates the rows, and these are in order.
