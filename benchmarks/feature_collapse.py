@@ -199,7 +199,7 @@ def run(module: LightningModule, **settings: Any) -> Result:
     """Train with the monitor, and time its hooks, also those within the steps."""
     monitor = RankMonitor(save_figure=False)
     losses = Losses()
-    observing = monitor._features.observer.seconds
+    observing = monitor._feature_monitor.tracker.observer.seconds
     other_seconds = 0.0
 
     def timed(hook: Callable[..., None], *args: Any) -> None:

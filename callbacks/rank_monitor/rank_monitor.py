@@ -5,13 +5,12 @@ from __future__ import annotations
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import torch
 from lightning.pytorch import LightningModule, Trainer
-from lightning.pytorch.callbacks import EarlyStopping, Timer
-from lightning.pytorch.utilities import rank_zero_info
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
@@ -23,27 +22,22 @@ from lightning_sgd._inputs.validation import (
     expect_switch,
     warn_outside_intended_use,
 )
-from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._run._message import detail
 from lightning_sgd._run.finding import Finding, with_caveat, with_details
-from lightning_sgd._run.length import steps_per_batch
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._tensors.distributed import reduce_sum
 from lightning_sgd._tensors.shards import free_gathered_weights, is_sharded, refuse_flattened_model
-from lightning_sgd.callbacks._monitoring.layer_names import name_first
 from lightning_sgd.callbacks._monitoring.look_schedule import PLANNED, Sizes
 from lightning_sgd.callbacks._monitoring.messages import describe_overhead
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.callbacks.rank_monitor.adapters import AdapterRank, judge_adapters
 from lightning_sgd.callbacks.rank_monitor.bound import BoundTracker
-from lightning_sgd.callbacks.rank_monitor.collapse import Mode, Outcome
 from lightning_sgd.callbacks.rank_monitor.feature_findings import (
-    EXTREMES,
     describe_extremes,
     find_feature_problems,
     rule_out_collapse,
 )
-from lightning_sgd.callbacks.rank_monitor.features import FeatureTracker
+from lightning_sgd.callbacks.rank_monitor.feature_monitor import FeatureMonitor, Plan
 from lightning_sgd.callbacks.rank_monitor.findings import (
     MIN_STEPS,
     find_dead_matrices,
@@ -75,8 +69,6 @@ NORM: Literal["frobenius_norm"] = "frobenius_norm"
 MIN_SIDE = 8
 SIZES = Sizes(full=16, smallest=4, final=16)
 """In sixteenths of the work. With less than a quarter, a mean would consist almost entirely of old values."""
-MAX_VALIDATION_BATCHES = 4
-"""Batches of one validation that are tried, as long as their inputs are equal."""
 
 
 @check_arguments
@@ -236,13 +228,7 @@ class RankMonitor(Monitor):
         self.save_figure = save_figure
         self.include_frozen = include_frozen
         self.measure_features = measure_features
-        self._features = FeatureTracker()
-        self._first_step: int | None = None  # until its features are logged
-        self._steps_per_batch, self._has_named_unseen = 1, False
-        self._validated_at = 0  # optimizer step
-        self._tries_next_batch = False  # of the validation in progress
-        self._timers: list[Timer] = []
-        self._early_stops: list[EarlyStopping] = []
+        self._feature_monitor = FeatureMonitor()
         self.matrices: list[WeightMatrix] = []
         self._selected: list[WeightMatrix] = []  # frozen ones included
         self._max_ranks: list[int] = []
@@ -256,7 +242,7 @@ class RankMonitor(Monitor):
     def reset(self) -> None:
         """Clear history and bound."""
         self.history.clear()
-        self._features.load_state_dict({})
+        self._feature_monitor.tracker.load_state_dict({})
         self._bound_state, self._names, self._rotation = None, [], Rotation()
 
     def identity(self) -> dict[str, Any]:
@@ -279,8 +265,8 @@ class RankMonitor(Monitor):
         self._is_sharded = any(map(is_sharded, pl_module.parameters()))
         self._selected = search_matrices(pl_module, self.include, self.exclude, self.min_side)
         self.matrices = self._wanted()
-        self._features.observer.failure = None
-        self._features.track(self.matrices)  # for the sanity check
+        self._feature_monitor.tracker.observer.failure = None
+        self._feature_monitor.tracker.track(self.matrices)  # for the sanity check
         patterns = {"include": self.include, "exclude": self.exclude}
         given = "".join(f", `{k}`={v!r}" for k, v in patterns.items() if v is not None)
         with self.inferring(given or None, None if self.min_side == MIN_SIDE else self.min_side):
@@ -295,7 +281,6 @@ class RankMonitor(Monitor):
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Choose the matrices, prepare the bound and take the first measurement."""
-        self._first_step = None
         if self._unsupported:
             super().on_train_start(trainer, pl_module)
             return
@@ -311,24 +296,15 @@ class RankMonitor(Monitor):
         )
         if self.bound is not None and self._bound_state is not None:
             self.bound.load_state_dict(self._bound_state)
-        self._steps_per_batch, self._has_named_unseen = steps_per_batch(trainer), False
-        callbacks = trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
-        self._timers = [each for each in callbacks if is_instance(each, Timer)]
-        self._early_stops = [each for each in callbacks if is_instance(each, EarlyStopping)]
-        self._first_step = None if self._features.times else trainer.global_step
-        self._validated_at = trainer.global_step
+        self._feature_monitor.start(trainer)
         super().on_train_start(trainer, pl_module)
 
     def on_train_batch_start(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
     ) -> None:
         """Observe the features of this batch, if it belongs to the first step or a measurement is near."""
-        if not self.measure_features or self._unsupported:
-            return
-        if self._observes_batch(trainer, batch_idx):
-            self._features.begin_batch(trainer, batch)
-        else:
-            self._features.skip_batch()
+        if self._reads_features:
+            self._feature_monitor.begin_batch(trainer, batch, batch_idx, self._plan(trainer))
 
     def on_validation_batch_start(
         self,
@@ -339,22 +315,15 @@ class RankMonitor(Monitor):
         dataloader_idx: int = 0,
     ) -> None:
         """Observe the features of the first batch of a validation within ``fit``."""
-        is_fitting = trainer.state.fn == "fit"
-        if not self.measure_features or self._unsupported or not is_fitting or dataloader_idx:
-            return
-        if batch_idx == 0:
-            self._tries_next_batch = self._observes_validation(trainer)
-            self._validated_at = trainer.global_step
-        if self._tries_next_batch and batch_idx < MAX_VALIDATION_BATCHES:
-            self._features.begin_validation_batch(trainer, batch)
+        if self._reads_features and trainer.state.fn == "fit" and not dataloader_idx:
+            plan = self._plan(trainer)
+            self._feature_monitor.begin_validation_batch(trainer, batch, batch_idx, plan)
 
     def on_validation_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, *args: Any, **kwargs: Any
     ) -> None:
         """Judge the features, if they were observed."""
-        outcome = self._features.end_validation_batch(trainer)
-        self._tries_next_batch = outcome is Outcome.EQUAL_INPUTS
-        if outcome is Outcome.COLLAPSED and self.history.times:
+        if self._feature_monitor.end_validation_batch(trainer) and self.history.times:
             self._warn_of_findings(trainer, pl_module)
 
     def on_before_optimizer_step(
@@ -371,26 +340,18 @@ class RankMonitor(Monitor):
         self._rotation.resume_unfrozen(self.matrices)
         if self.bound is not None:
             self.bound.after_batch()
-        unseen = self._features.end_batch(trainer.global_step)
-        if unseen is not None and not self._has_named_unseen:
-            self._has_named_unseen = True
-            if unseen:
-                names = name_first(unseen)
-                rank_zero_info(
-                    f"RankMonitor: no features of {names} (compiled, sharded, fused or unused)."
-                )
+        self._feature_monitor.end_batch(trainer)
         super().on_train_batch_end(trainer, pl_module, *args, **kwargs)
-        if self._first_step not in (None, trainer.global_step):
-            # The first measurement of the weights came before any forward pass.
-            self._first_step = None
-            if values := self._record_features(trainer):
-                self._log(trainer, values, num_uncounted=1)
+        # The first measurement of the weights came before any forward pass.
+        is_first = self._reads_features and self._feature_monitor.ends_first_step(trainer)
+        if is_first and (values := self._record_features(trainer)):
+            self._log(trainer, values, num_uncounted=1)
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
     ) -> None:
         """Remove hooks from the modules."""
-        self._features.observer.cancel()
+        self._feature_monitor.tracker.observer.cancel()
         if self.bound is not None:
             self.bound.remove_hooks()
 
@@ -399,7 +360,7 @@ class RankMonitor(Monitor):
         has_new = self._track_unfrozen(pl_module)
         if self.schedule.begin is None:
             seconds, num_bytes = estimate_cost(self.matrices, self.spectra)
-            num_bytes += self.measure_features * self._features.num_bytes
+            num_bytes += self.measure_features * self._feature_monitor.tracker.num_bytes
             self.expect_cost(trainer, seconds / trainer.world_size, num_bytes)
         if has_new or not self.history.times:  # every matrix needs a first value
             self.size = self.schedule.sizes.full
@@ -454,7 +415,7 @@ class RankMonitor(Monitor):
         self._names = [matrix.name for matrix in matrices]
         self._max_ranks = [matrix.max_rank for matrix in matrices]
         self.history.widen(len(matrices))
-        self._features.track(matrices)
+        self._feature_monitor.tracker.track(matrices)
 
     def _track_unfrozen(self, pl_module: LightningModule) -> bool:
         """Start tracking the matrices that have become trainable, and return whether there were any."""
@@ -493,79 +454,42 @@ class RankMonitor(Monitor):
         """Measure what was observed, and return the values to log."""
         if not self.measure_features:
             return {}
-        if not self._features.measure(trainer, self._is_final):
-            return self._changed_count()
-        latest = self._features.latest()
-        values = {"rank/num_collapsed": float(self._features.num_collapsed)}
-        for key in EXTREMES:
-            known = {name: x for name, each in latest.items() if (x := getattr(each, key)) >= 0}
-            values |= {f"rank/{key}": fmean(known.values())} if known else {}
-            values |= {f"rank/{key}/{name}": x for name, x in known.items() if self.log_layers}
-        return values
+        values = self._feature_monitor.measure(
+            trainer, is_final=self._is_final, log_layers=self.log_layers
+        )
+        return values or self._changed_count()
 
     def _changed_count(self) -> dict[str, float]:
         """Return the number of collapsed layers to log, if a validation alone has changed it."""
-        count = float(self._features.num_collapsed)
+        count = float(self._feature_monitor.tracker.num_collapsed)
         has_changed = count != self._last_values.get("rank/num_collapsed", count)
         return {"rank/num_collapsed": count} if has_changed else {}
 
-    def _observes_batch(self, trainer: Trainer, batch_idx: int) -> bool:
-        """Return whether a measurement that gets features may come within the window of batches that begins now."""
-        if self._first_step is not None:
-            return True
-        size = trainer.accumulate_grad_batches
-        window = self._features.window
-        ends_epoch = trainer.is_last_batch or batch_idx + window >= trainer.num_training_batches
-        ahead = max((batch_idx % size + window) // size, ends_epoch) * self._steps_per_batch
-        if self._may_end(trainer, ahead, may_stop_early=ends_epoch):
-            return True
-        is_due = self.is_due(trainer, ahead) or (
-            ends_epoch and self.unit == "epoch" and self.schedule.is_due(self._count(trainer) + 1)
+    @property
+    def _reads_features(self) -> bool:
+        return self.measure_features and not self._unsupported
+
+    def _plan(self, trainer: Trainer) -> Plan:
+        max_overhead = self.schedule.max_overhead
+        is_due = self.unit == "epoch" and self.schedule.is_due(self._count(trainer) + 1)
+        return Plan(
+            run_length=self._run_length,
+            is_due=partial(self.is_due, trainer),
+            is_due_after_epoch=is_due,
+            budget=None if max_overhead is None else PLANNED * max_overhead * self._seconds(),
         )
-        has_begun = self._features.num_batches > 0
-        return is_due and (has_begun or self._can_afford(trainer, Mode.TRAINING))
-
-    def _observes_validation(self, trainer: Trainer) -> bool:
-        """Return whether this validation may be the last one, or else fits the budget."""
-        latest = self._features.verdict.checks.get(Mode.VALIDATION)
-        if latest is not None and latest.step == trainer.global_step:
-            return False  # a resumed run repeats the validation of its checkpoint
-        # The next one would follow after the same number of steps.
-        ahead = max(trainer.global_step - self._validated_at - 1, 0)
-        if trainer.should_stop or self._may_end(trainer, ahead, may_stop_early=True):
-            return True
-        return trainer.sanity_checking or self._can_afford(trainer, Mode.VALIDATION)
-
-    def _may_end(self, trainer: Trainer, ahead: int, *, may_stop_early: bool) -> bool:
-        """Return whether training may end within ``ahead`` optimizer steps."""
-        step = trainer.global_step
-        if may_stop_early and any(x.wait_count + 1 >= x.patience for x in self._early_stops):
-            return True
-        for timer in self._timers:
-            left = timer.time_remaining()
-            if left is not None and left * step <= 2 * ahead * timer.time_elapsed():
-                return True
-        return step + ahead >= self._run_length
-
-    def _can_afford(self, trainer: Trainer, mode: Mode) -> bool:
-        """Return whether the features' own budget allows another batch."""
-        if self.schedule.max_overhead is None:
-            return True
-        budget = PLANNED * self.schedule.max_overhead * self._seconds()
-        return self._features.can_afford(mode, budget, 2 if trainer.enable_validation else 1)
 
     def _look_if_affordable(self, trainer: Trainer, *args: Any, **kwargs: Any) -> None:
         super()._look_if_affordable(trainer, *args, **kwargs)
-        self._features.num_batches = 0
-        self._features.observer.cancel()  # of a last batch that the module has skipped
-        if kwargs.get("last") and self.measure_features and not self._unsupported:
-            self._features.share_verdict(trainer)
+        self._feature_monitor.end_window()
+        if kwargs.get("last") and self._reads_features:
+            self._feature_monitor.tracker.share_verdict(trainer)
             # A validation may have followed the final measurement.
             if values := self._changed_count():
                 self._log(trainer, values, num_uncounted=0)
 
     def _describe_overhead(self) -> str:
-        seconds = sum(self._features.observer.seconds.values())
+        seconds = self._feature_monitor.seconds
         schedule = replace(self.schedule, spent=self.schedule.spent + seconds)
         said = describe_overhead(schedule, self._seconds_before - seconds)
         return said if self._last_keys else ""
@@ -606,19 +530,19 @@ class RankMonitor(Monitor):
         others = [index for index in range(len(self._names)) if index not in adapters]
         names = [self._names[index] for index in others]
         history = self.history.select(others)
-        latest = self._features.latest()
-        step = max(self._features.times, default=end)
+        latest = self._feature_monitor.tracker.latest()
+        step = max(self._feature_monitor.tracker.times, default=end)
 
         # The weights come first, as the likely cause of a collapse.
         problems = [
             find_diverged_matrices(history, names),
             find_dead_matrices(history, names),
-            *find_feature_problems(self._features, end),
+            *find_feature_problems(self._feature_monitor.tracker, end),
         ]
         adapter_finding = self._judge_adapters(adapters, end)
         findings = [each for each in (*problems, adapter_finding) if each]
         if not any(problems) and all(each.severity != "warning" for each in findings):
-            findings.append(rule_out_collapse(self._features, end))
+            findings.append(rule_out_collapse(self._feature_monitor.tracker, end))
 
         # The numbers follow the first verdict.
         verdict = findings.pop(0)
@@ -635,7 +559,7 @@ class RankMonitor(Monitor):
         """Return a divergence or a collapse. Vanished matrices may yet grow."""
         problems = (
             find_diverged_matrices(self.history, self._names),
-            *find_feature_problems(self._features, end=None),
+            *find_feature_problems(self._feature_monitor.tracker, end=None),
         )
         return [each for each in problems if each]
 
@@ -662,7 +586,7 @@ class RankMonitor(Monitor):
             **self.history.state_dict(),
             "names": list(self._names),
             "rotation": self._rotation.state_dict(),
-            "features": self._features.state_dict(),
+            "features": self._feature_monitor.tracker.state_dict(),
             "bound": None if self.bound is None else self.bound.state_dict(),
         }
 
@@ -673,7 +597,7 @@ class RankMonitor(Monitor):
         self._bound_state = state_dict["bound"]
         self._names = list(state_dict["names"])
         self._rotation = Rotation(**state_dict.get("rotation", {}))
-        self._features.load_state_dict(state_dict.get("features", {}), self._names)
+        self._feature_monitor.tracker.load_state_dict(state_dict.get("features", {}), self._names)
 
     def _bounds(self, table: Tensor) -> dict[str, float]:
         if self.bound is None:
@@ -693,7 +617,7 @@ class RankMonitor(Monitor):
         notes = [f"{value:.1f} / {max_rank}" for value, max_rank in final]
         fractions = values.where(values > 0, torch.nan) / torch.tensor(self._max_ranks)
         title = f"{quantity.capitalize()} (right: final / maximum; blank: zero or no value)"
-        panels = self._features.panels(len(self._names))
+        panels = self._feature_monitor.tracker.panels(len(self._names))
         return draw_heat_map(title, self._names, times, fractions, notes, panels)
 
     def results(self) -> dict[str, Any]:

@@ -39,6 +39,7 @@ from lightning_sgd.callbacks.hard_sample_monitor.table import SampleTable
 from lightning_sgd.callbacks.priority_sampling.priority_sampling import PrioritySampling
 from lightning_sgd.callbacks.rank_monitor.collapse import CollapseJudge
 from lightning_sgd.callbacks.rank_monitor.dead_units import DeadUnitJudge
+from lightning_sgd.callbacks.rank_monitor.feature_monitor import FeatureMonitor
 from lightning_sgd.callbacks.rank_monitor.features import FeatureTracker
 from lightning_sgd.callbacks.rank_monitor.observer import FeatureObserver
 from lightning_sgd.callbacks.rank_monitor.rank_monitor import RankMonitor
@@ -138,6 +139,14 @@ def _gradient_norms(old: Any) -> GradientNorms:
     return norms
 
 
+def _feature_monitor(old: Any) -> FeatureMonitor:
+    """Keep the tracker. The other attributes were set anew by each ``fit``."""
+    steps = "_first_step", "_steps_per_batch", "_validated_at", "_tries_next_batch"
+    for name in (*steps, "_has_named_unseen", "_timers", "_early_stops"):
+        _take(old, name, None)
+    return FeatureMonitor(_take(old, "_features", None))
+
+
 def never(_: object) -> bool:
     """Return ``False``. A migrated monitor holds this function, and so do its own pickles."""
     return False
@@ -197,14 +206,7 @@ DEFAULTS: dict[type, dict[str, Default]] = {
     PrioritySampling: {"_automatic": lambda _: []},
     RankMonitor: {
         "measure_features": True,
-        "_early_stops": lambda _: [],
-        "_features": lambda _: FeatureTracker(),
-        "_first_step": None,
-        "_has_named_unseen": False,
-        "_steps_per_batch": 1,
-        "_timers": lambda _: [],
-        "_tries_next_batch": False,
-        "_validated_at": 0,
+        "_feature_monitor": _feature_monitor,
     },
     RunningLoss: {"last_index": None, "lowest": None},
     SampleTable: {

@@ -1,0 +1,169 @@
+"""The part of RankMonitor that concerns features: which steps it observes, and what it logs and finds."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from statistics import fmean
+from typing import Any, NamedTuple
+
+from lightning.pytorch import Trainer
+from lightning.pytorch.callbacks import EarlyStopping, Timer
+from lightning.pytorch.utilities import rank_zero_info
+
+from lightning_sgd._lightning.namespaces import is_instance
+from lightning_sgd._run.length import steps_per_batch
+from lightning_sgd.callbacks._monitoring.layer_names import name_first
+from lightning_sgd.callbacks.rank_monitor.collapse import Mode, Outcome
+from lightning_sgd.callbacks.rank_monitor.feature_findings import EXTREMES
+from lightning_sgd.callbacks.rank_monitor.features import FeatureTracker
+
+MAX_VALIDATION_BATCHES = 4
+"""Batches of one validation that are tried, as long as their inputs are equal."""
+
+
+class Plan(NamedTuple):
+    """When the weights are measured, which the features follow.
+
+    Attributes:
+        run_length: The optimizer steps of the run.
+        is_due: Tells whether a measurement is due within a number of optimizer steps.
+        is_due_after_epoch: Whether one is due at the end of this epoch.
+        budget: The seconds that the features may have taken so far; ``None`` if there is no limit.
+    """
+
+    run_length: float
+    is_due: Callable[[int], bool]
+    is_due_after_epoch: bool
+    budget: float | None
+
+
+class FeatureMonitor:
+    """Observe the first training step, those before each measurement, and the first step of a validation."""
+
+    def __init__(self, tracker: FeatureTracker | None = None) -> None:
+        self.tracker = tracker or FeatureTracker()
+        self._first_step: int | None = None  # until its features are logged
+        self._steps_per_batch = 1
+        self._has_named_unseen = False
+        self._validated_at = 0  # optimizer step
+        self._tries_next_batch = False  # of the validation in progress
+        self._timers: list[Timer] = []
+        self._early_stops: list[EarlyStopping] = []
+
+    @property
+    def seconds(self) -> float:
+        """The time that observing has taken."""
+        return sum(self.tracker.observer.seconds.values())
+
+    def start(self, trainer: Trainer) -> None:
+        """Prepare for the first training step."""
+        self._steps_per_batch = steps_per_batch(trainer)
+        self._has_named_unseen = False
+        callbacks = trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
+        self._timers = [each for each in callbacks if is_instance(each, Timer)]
+        self._early_stops = [each for each in callbacks if is_instance(each, EarlyStopping)]
+        self._first_step = None if self.tracker.times else trainer.global_step
+        self._validated_at = trainer.global_step
+
+    def begin_batch(self, trainer: Trainer, batch: Any, batch_idx: int, plan: Plan) -> None:
+        """Observe a training batch, if it belongs to the first step or a measurement is near."""
+        if self._observes_batch(trainer, batch_idx, plan):
+            self.tracker.begin_batch(trainer, batch)
+        else:
+            self.tracker.skip_batch()
+
+    def end_batch(self, trainer: Trainer) -> None:
+        """Summarize a training batch, and name once the layers that showed no input."""
+        unseen = self.tracker.end_batch(trainer.global_step)
+        if unseen is None or self._has_named_unseen:
+            return
+        self._has_named_unseen = True
+        if unseen:
+            names = name_first(unseen)
+            rank_zero_info(
+                f"RankMonitor: no features of {names} (compiled, sharded, fused or unused)."
+            )
+
+    def ends_first_step(self, trainer: Trainer) -> bool:
+        """Return once that the first optimizer step is done."""
+        if self._first_step in (None, trainer.global_step):
+            return False
+        self._first_step = None
+        return True
+
+    def begin_validation_batch(
+        self, trainer: Trainer, batch: Any, batch_idx: int, plan: Plan
+    ) -> None:
+        """Observe a batch of the first validation loader, if it is the first whose inputs differ."""
+        if batch_idx == 0:
+            self._tries_next_batch = self._observes_validation(trainer, plan)
+            self._validated_at = trainer.global_step
+        if self._tries_next_batch and batch_idx < MAX_VALIDATION_BATCHES:
+            self.tracker.begin_validation_batch(trainer, batch)
+
+    def end_validation_batch(self, trainer: Trainer) -> bool:
+        """Judge a validation batch, and return whether it has shown a collapse."""
+        outcome = self.tracker.end_validation_batch(trainer)
+        self._tries_next_batch = outcome is Outcome.EQUAL_INPUTS
+        return outcome is Outcome.COLLAPSED
+
+    def measure(self, trainer: Trainer, *, is_final: bool, log_layers: bool) -> dict[str, float]:
+        """Measure what was observed, and return the values to log; a collective."""
+        if not self.tracker.measure(trainer, is_final):
+            return {}
+        latest = self.tracker.latest()
+        values = {"rank/num_collapsed": float(self.tracker.num_collapsed)}
+        for key in EXTREMES:
+            known = {name: x for name, each in latest.items() if (x := getattr(each, key)) >= 0}
+            if known:
+                values[f"rank/{key}"] = fmean(known.values())
+            if log_layers:
+                values |= {f"rank/{key}/{name}": x for name, x in known.items()}
+        return values
+
+    def end_window(self) -> None:
+        """Let the next observed batch begin another measurement."""
+        self.tracker.num_batches = 0
+        self.tracker.observer.cancel()  # of a last batch that the module has skipped
+
+    def _observes_batch(self, trainer: Trainer, batch_idx: int, plan: Plan) -> bool:
+        """Return whether a measurement that gets features may come within the window of batches that begins now."""
+        if self._first_step is not None:
+            return True
+        size = trainer.accumulate_grad_batches
+        window = self.tracker.window
+        ends_epoch = trainer.is_last_batch or batch_idx + window >= trainer.num_training_batches
+        ahead = max((batch_idx % size + window) // size, ends_epoch) * self._steps_per_batch
+        if self._may_end(trainer, ahead, plan, may_stop_early=ends_epoch):
+            return True
+        is_due = plan.is_due(ahead) or (ends_epoch and plan.is_due_after_epoch)
+        has_begun = self.tracker.num_batches > 0
+        return is_due and (has_begun or self._can_afford(trainer, Mode.TRAINING, plan))
+
+    def _observes_validation(self, trainer: Trainer, plan: Plan) -> bool:
+        """Return whether this validation may be the last one, or else fits the budget."""
+        latest = self.tracker.verdict.checks.get(Mode.VALIDATION)
+        if latest is not None and latest.step == trainer.global_step:
+            return False  # a resumed run repeats the validation of its checkpoint
+        # The next one would follow after the same number of steps.
+        ahead = max(trainer.global_step - self._validated_at - 1, 0)
+        if trainer.should_stop or self._may_end(trainer, ahead, plan, may_stop_early=True):
+            return True
+        return trainer.sanity_checking or self._can_afford(trainer, Mode.VALIDATION, plan)
+
+    def _may_end(self, trainer: Trainer, ahead: int, plan: Plan, *, may_stop_early: bool) -> bool:
+        """Return whether training may end within ``ahead`` optimizer steps."""
+        step = trainer.global_step
+        if may_stop_early and any(x.wait_count + 1 >= x.patience for x in self._early_stops):
+            return True
+        for timer in self._timers:
+            left = timer.time_remaining()
+            if left is not None and left * step <= 2 * ahead * timer.time_elapsed():
+                return True
+        return step + ahead >= plan.run_length
+
+    def _can_afford(self, trainer: Trainer, mode: Mode, plan: Plan) -> bool:
+        """Return whether the budget allows another batch."""
+        if plan.budget is None:
+            return True
+        return self.tracker.can_afford(mode, plan.budget, 2 if trainer.enable_validation else 1)
