@@ -9,6 +9,7 @@ The small models need the ``huggingface`` extra. ``pretrained`` also downloads t
 from __future__ import annotations
 
 import time
+import warnings
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -24,13 +25,14 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import StackDataset
 
+from benchmarks import _representations as runs
 from benchmarks._architectures import ARCHITECTURES, IMAGES, LABELS, Task, bert, detr, mlp
+from benchmarks._representations import PIXELS
 from benchmarks._shared import argument_parser, publish, silence, table_head, table_row
 from benchmarks.pretrained import workloads
 from lightning_sgd import RankMonitor
 from lightning_sgd.study.idx import DEBIAN_FOLDER, read_split
 
-PIXELS = IMAGES.flatten(1)
 HOOKS = (
     "on_fit_start",
     "on_train_start",
@@ -39,6 +41,7 @@ HOOKS = (
     "on_train_batch_end",
     "on_validation_batch_start",
     "on_validation_batch_end",
+    "on_validation_epoch_end",
     "on_train_epoch_end",
     "on_train_end",
 )
@@ -48,6 +51,7 @@ WORDS = {
     "dead_units": "**dead units**",
     "dead_matrices": "**dead matrices**",
     "diverged": "**diverged**",
+    "dimensional_collapse": "low rank",
     "no_collapse": "ok",
     "collapse_inconclusive": "inconclusive",
 }
@@ -81,38 +85,6 @@ def cnn(activation: Callable[[], nn.Module], lr: float) -> Task:
         layers += [nn.Conv2d(channels, 16, 3, padding=1), activation()]
     net = nn.Sequential(*layers, nn.Flatten(), nn.Linear(16 * 64, 10))
     return Task(net, classify, [IMAGES, LABELS], epochs=10, lr=lr)
-
-
-def _views(encoder: nn.Module, x: Tensor) -> list[Tensor]:
-    return [encoder(x + 0.3 * torch.randn_like(x)) for _ in range(2)]
-
-
-def siamese(lr: float) -> Task:
-    """Two noisy views are drawn together, and nothing keeps different images apart."""
-
-    def loss(net: nn.Module, x: Tensor) -> Tensor:
-        first, second = map(functional.normalize, _views(net, x))
-        return functional.mse_loss(first, second)
-
-    net = mlp(64, 128, 128, 64, activation=nn.Tanh)
-    return Task(net, loss, [PIXELS], epochs=40, lr=lr, batch_size=128)
-
-
-def simsiam(*, stops_gradient: bool) -> Task:
-    """The same with batch normalization and a predictor."""
-
-    def normalized(*sizes: int) -> nn.Sequential:
-        return mlp(*sizes, activation=lambda: nn.Sequential(nn.BatchNorm1d(sizes[1]), nn.ReLU()))
-
-    def loss(net: nn.ModuleList, x: Tensor) -> Tensor:
-        encoder, predictor = net
-        views = _views(encoder, x)
-        targets = [view.detach() if stops_gradient else view for view in reversed(views)]
-        pairs = zip(map(predictor, views), targets, strict=True)
-        return -torch.stack([functional.cosine_similarity(*pair) for pair in pairs]).mean()
-
-    net = nn.ModuleList([normalized(64, 128, 128, 64), normalized(64, 16, 64)])
-    return Task(net, loss, [PIXELS], epochs=70, lr=0.01, batch_size=128)
 
 
 def changing_tasks() -> Task:
@@ -150,15 +122,29 @@ RUNS: dict[str, dict[str, Callable[[], Task]]] = {
         "DETR, learning rate 0.03": partial(detr, lr=0.03),
         "CNN with tanh": partial(cnn, nn.Tanh, lr=0.3),
         "CNN with ReLU": partial(cnn, nn.ReLU, lr=0.1),
-        "Siamese network without negatives": partial(siamese, lr=0.05),
+        "Siamese network without negatives": partial(runs.siamese, lr=0.05),
         "ReLU network on changing tasks": changing_tasks,
+        "Cloned policy, unscaled inputs": partial(runs.cloned_policy, scale=16.0, lr=0.03),
+        "Actor and critic, unscaled inputs": partial(runs.actor_critic, scale=16.0, lr=0.03),
+        "Two towers, one with unscaled inputs": partial(runs.two_towers, scale=255.0),
     },
     "partly collapsed": {
-        "Siamese network at a fifth of that rate": partial(siamese, lr=0.01),
-        "SimSiam without stop-gradient": partial(simsiam, stops_gradient=False),
+        "Siamese network at a fifth of that rate": partial(runs.siamese, lr=0.01),
+        "SimSiam without stop-gradient": partial(runs.simsiam, stops_gradient=False),
+        "VICReg without the covariance term": partial(runs.vicreg, decorrelates=False),
+        "DINO without centering": partial(runs.dino, centers=False),
     },
     "healthy": {
-        "SimSiam": partial(simsiam, stops_gradient=True),
+        "SimSiam": partial(runs.simsiam, stops_gradient=True),
+        "SimCLR": runs.simclr,
+        "Supervised contrastive, three classes": runs.supervised_contrastive,
+        "VICReg": partial(runs.vicreg, decorrelates=True),
+        "DINO": partial(runs.dino, centers=True),
+        "Two towers": runs.two_towers,
+        "VQ-VAE": runs.vq_vae,
+        "Cloned policy": runs.cloned_policy,
+        "Actor and critic": runs.actor_critic,
+        "Policy gradient": runs.policy_gradient,
         "Pre-norm transformer, dropout 0.1": partial(transformer, norm_first=True, dropout=0.1),
         "Regression around 100": regression,
         **ARCHITECTURES,
@@ -185,7 +171,7 @@ class Result(NamedTuple):
 
     loss: float
     verdict: str
-    feature_rank: float
+    output_rank: str
     seconds: float
     overhead: float
     overhead_of_features: float
@@ -193,6 +179,18 @@ class Result(NamedTuple):
     def times(self) -> tuple[str, str, str]:
         """Return the last cells of a row."""
         return f"{self.seconds:.0f} s", f"{self.overhead:.1%}", f"{self.overhead_of_features:.1%}"
+
+
+def lowest_output_rank(trainer: Trainer) -> str:
+    """Return the logged rank and width of the output that uses the smallest fraction of its dimensions."""
+    metrics = trainer.callback_metrics
+    pairs = [
+        (float(rank), int(metrics[key.replace("output_rank", "output_width")]))
+        for key, rank in metrics.items()
+        if key.startswith("rank/output_rank/")
+    ]
+    rank, width = min(pairs, key=lambda pair: pair[0] / pair[1])
+    return f"{rank:.1f} of {width:,}"
 
 
 def run(module: LightningModule, **settings: Any) -> Result:
@@ -215,29 +213,37 @@ def run(module: LightningModule, **settings: Any) -> Result:
     )
     trainer = Trainer(accelerator="cpu", callbacks=[monitor, losses], **quiet, **settings)
     begin = time.perf_counter()
-    trainer.fit(module)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        trainer.fit(module)
     own_seconds = other_seconds + sum(observing.values())
     seconds = time.perf_counter() - begin - own_seconds
     verdict = next(WORDS[each.code] for each in monitor.findings if each.code in WORDS)
-    feature_rank = float(trainer.callback_metrics["rank/feature_rank"])
+    if "RankMonitor found" in str([each.message for each in caught]) and "**" not in verdict:
+        verdict = f"**warned**, then {verdict}"
     overheads = own_seconds / seconds, sum(observing.values()) / seconds
-    return Result(fmean(losses.values), verdict, feature_rank, seconds, *overheads)
+    return Result(fmean(losses.values), verdict, lowest_output_rank(trainer), seconds, *overheads)
 
 
 def final_variation(task: Task) -> str:
-    """Measure, without the monitor, how much the input of the last layer that runs varies between 32 samples."""
-    inputs = []
-    for layer in task.modules():
-        if isinstance(layer, nn.Linear):
-            layer.register_forward_pre_hook(lambda _, args: inputs.append(args[0].detach()))
+    """Measure, without the monitor, how much the outputs of the task's networks vary between 32 samples, at least."""
+
+    def keep(_module: nn.Module, _args: object, output: Any) -> None:
+        x = getattr(output, "logits", output)
+        if isinstance(x, Tensor) and len(x) == 32:
+            x = x.detach().double()
+            variations.append((x - x.mean(0)).square().sum() / x.square().sum().clamp_min(1e-300))
+
+    variations: list[Tensor] = []
+    for network in task.net if isinstance(task.net, nn.ModuleList) else [task.net]:
+        network.register_forward_hook(keep)
     task.eval().validation_step(list(task.samples[:32]))
-    x = [each for each in inputs if len(each) == 32][-1].double()
-    return f"{(x - x.mean(0)).square().sum() / x.square().sum().clamp_min(1e-300):.1g}"
+    return f"{min(variations):.1g}"
 
 
 def small(seed: int) -> Iterator[str]:
     """Yield a row for each run, which trains once with a validation after each epoch and once without."""
-    titles = "Loss", "Variation", "Feature rank", "With validation", "Without", *TIMES
+    titles = "Loss", "Variation", "Output rank", "With validation", "Without", *TIMES
     yield table_head("Run", "Truth", *titles)
     run(bert(), max_steps=2)  # the first run imports modules
     for truth, builders in RUNS.items():
@@ -248,7 +254,7 @@ def small(seed: int) -> Iterator[str]:
             torch.manual_seed(seed)
             task = build()
             result = run(task, max_epochs=task.epochs)
-            numbers = f"{result.loss:.2f}", final_variation(task), f"{result.feature_rank:.1f}"
+            numbers = f"{result.loss:.2f}", final_variation(task), result.output_rank
             yield table_row(name, truth, *numbers, result.verdict, without.verdict, *result.times())
 
 
@@ -274,19 +280,19 @@ def _images(_: Any) -> StackDataset[Any]:
 
 def pretrained(seed: int) -> Iterator[str]:
     """Yield a row for each of Hugging Face's models on real data, with a validation every 100 of 400 steps."""
-    runs: dict[str, tuple[Any, Any]] = {
+    models: dict[str, tuple[Any, Any]] = {
         "distilgpt2 with LoRA": (workloads.distilgpt2, partial(_texts, "distilbert/distilgpt2")),
         "MiniLM": (workloads.minilm, partial(_texts, "sentence-transformers/all-MiniLM-L6-v2")),
         "ResNet-18": (workloads.resnet18, _images),
     }
     validation = {"val_check_interval": 100, "check_val_every_n_epoch": None}
-    yield table_head("Run", "Loss", "Feature rank", "Finding", *TIMES)
-    for name, (build, data) in runs.items():
+    yield table_head("Run", "Loss", "Output rank", "Finding", *TIMES)
+    for name, (build, data) in models.items():
         torch.manual_seed(seed)
         module = build()
         module.samples = data(module)
         result = run(module, max_steps=400, limit_val_batches=2, **validation)
-        numbers = f"{result.loss:.2f}", f"{result.feature_rank:.1f}"
+        numbers = f"{result.loss:.2f}", result.output_rank
         yield table_row(name, *numbers, result.verdict, *result.times())
 
 

@@ -43,18 +43,22 @@ def test_a_function_is_told_whether_the_compiler_is_on_and_is_not_compiled():
 def test_functions_are_called_around_the_compilations_of_a_block_alone():
     events = []
     step = torch.compile(lambda x: x + 1, backend=lambda graph, _: events.append("graph") or graph)
-    with compiler.around_compilations(
+    callbacks = compiler.CompilationCallbacks(
         lambda: events.append("before"), lambda: events.append("after")
-    ):
-        step(torch.ones(2))
-        step(torch.ones(2))
+    )
+    callbacks.register()
+    step(torch.ones(2))
+    step(torch.ones(2))
+    callbacks.remove()
     step(torch.ones(2, 2))
     assert events == ["before", "graph", "after", "graph"]
 
 
 def test_the_block_may_reset_the_compiler():
-    with compiler.around_compilations(print, print):
-        torch.compiler.reset()
+    callbacks = compiler.CompilationCallbacks(print, print)
+    callbacks.register()
+    torch.compiler.reset()
+    callbacks.remove()
     assert not torch._dynamo.callback.callback_handler.start_callbacks
 
 

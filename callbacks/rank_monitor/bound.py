@@ -10,9 +10,9 @@ from lightning.pytorch import Trainer
 from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd, _ConvTransposeNd
 from torch.optim import SGD, Optimizer
-from torch.utils.hooks import RemovableHandle
 
 from lightning_sgd._tensors.shards import full_tensor
+from lightning_sgd.callbacks.rank_monitor.hidden_hooks import HiddenHook
 from lightning_sgd.functional.layers import is_linear
 from lightning_sgd.functional.optim.mass import mass_coefficients
 from lightning_sgd.functional.spectra.rank_bounds import (
@@ -85,12 +85,20 @@ class BoundTracker:
         self.transfers: dict[tuple[int, int], Transfer] = {}
         self.num_steps: dict[int, int] = {}
         self.tails: list[list[tuple[int, float]]] = [[] for _ in matrices]
-        self._hooks: list[RemovableHandle] = []
         self._seen: list[int] = [0] * len(matrices)
-        for index, matrix in enumerate(matrices):
-            if self.owners[index] is not None:
-                hook = partial(attempt, self._count_uses, index)
-                self._hooks.append(matrix.module.register_forward_hook(hook))
+        self._counters = [
+            (
+                matrix.module,
+                HiddenHook(partial(attempt, self._count_uses, index), is_pre_hook=False),
+            )
+            for index, matrix in enumerate(matrices)
+            if self.owners[index] is not None
+        ]
+
+    def attach_hooks(self) -> None:
+        """Count the uses of each matrix until the end of the next batch."""
+        for module, hook in self._counters:
+            hook.attach(module)
 
     def append(self, matrix: WeightMatrix) -> None:
         """Add a matrix that was unfrozen during the run. It gets no bound: its uses per batch were not counted."""
@@ -103,7 +111,7 @@ class BoundTracker:
         self._seen.append(0)
 
     def _count_uses(
-        self, index: int, module: nn.Module, inputs: tuple[Any, ...], output: Any
+        self, index: int, module: nn.Module, inputs: tuple[Any, ...], _: object, output: Any
     ) -> None:
         uses = uses_in_batch(module, inputs, output)
         if module.training and uses is not None:
@@ -111,16 +119,16 @@ class BoundTracker:
 
     def after_batch(self) -> None:
         """Take the first batch as typical, and stop counting uses."""
-        if self._hooks:
+        if self._counters:
             self.remove_hooks()
             per_step = self.trainer.accumulate_grad_batches * self.trainer.world_size
             self.uses = [seen * per_step or None for seen in self._seen]
 
     def remove_hooks(self) -> None:
         """Remove the hooks from the modules."""
-        for hook in self._hooks:
-            hook.remove()
-        self._hooks.clear()
+        for module, hook in self._counters:
+            hook.detach(module)
+        self._counters.clear()
 
     def before_step(self, optimizer: Optimizer) -> None:
         """Record learning rate, decay and momentum of the step that follows."""
@@ -165,7 +173,7 @@ class BoundTracker:
 
     def _buffer_norm(self, index: int) -> float:
         owner = self.owners[index]
-        if owner is None or (self.uses[index] is None and not self._hooks):
+        if owner is None or (self.uses[index] is None and not self._counters):
             return 0.0
         state = self.trainer.optimizers[owner[0]].state.get(owner[2], {})
         buffer = state.get("momentum_buffer")

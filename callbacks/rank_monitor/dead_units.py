@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from math import isnan, nan
 
-from lightning_sgd.callbacks.rank_monitor.collapse import FINAL_PATIENCE, MARGIN, PATIENCE
-from lightning_sgd.callbacks.rank_monitor.summaries import Features, Origin
+from lightning_sgd.callbacks.rank_monitor.summaries import MARGIN, Features, Origin
+from lightning_sgd.callbacks.rank_monitor.verdict import FINAL_PATIENCE, PATIENCE
 
 MIN_BATCHES = 8
 """Successive batches in which a side branch must be zero, since guidance may drop the condition of a whole batch."""

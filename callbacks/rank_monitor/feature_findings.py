@@ -6,15 +6,16 @@ from collections.abc import Mapping
 
 from lightning_sgd._run.finding import Finding
 from lightning_sgd.callbacks._monitoring.layer_names import elide
-from lightning_sgd.callbacks.rank_monitor.collapse import (
+from lightning_sgd.callbacks.rank_monitor.features import FeatureTracker
+from lightning_sgd.callbacks.rank_monitor.summaries import COLLAPSED, Features, Origin
+from lightning_sgd.callbacks.rank_monitor.verdict import (
     FINAL_PATIENCE,
     Check,
     Mode,
     Outcome,
+    OutputRank,
     Verdict,
 )
-from lightning_sgd.callbacks.rank_monitor.features import FeatureTracker
-from lightning_sgd.callbacks.rank_monitor.summaries import COLLAPSED, Features, Origin
 
 LOW_RANK = 2
 """Features below this rank may have collapsed in part, or be all that a regression needs."""
@@ -29,10 +30,10 @@ NO_VERDICT = {
     Outcome.EQUAL_INPUTS: "the inputs of all samples were equal",
 }
 DOUBTS = {
-    Outcome.COLLAPSED: "the input of {layer} hardly differs between samples, which may yet change",
-    Outcome.PARTLY_CONSTANT: "the input of {layer} hardly differs between samples",
+    Outcome.COLLAPSED: "{place} hardly differs between samples, which may yet change",
+    Outcome.PARTLY_CONSTANT: "{place} hardly differs between samples",
     Outcome.EARLY_STATISTICS: "samples hardly differ in validation, perhaps because running statistics still lag",
-    Outcome.UNSEEN_END: "the input of {layer}, which comes later, was not seen",
+    Outcome.UNSEEN_END: "{place}, which comes later, was not seen",
     Outcome.NOISY: "dropout or other noise can hide one",
     Outcome.AMBIGUOUS: "the samples could not be told from tokens or pixels, whose variation can hide one",
 }
@@ -56,7 +57,17 @@ def find_feature_problems(tracker: FeatureTracker, end: int | None) -> list[Find
     return sorted(dead_units, key=lambda finding: finding.values["step"])[:1] + collapses
 
 
-def rule_out_collapse(tracker: FeatureTracker, end: int) -> Finding:
+def rule_out_collapse(tracker: FeatureTracker, end: int) -> list[Finding]:
+    """Say whether the outputs have a low rank, and whether a total collapse could have been missed."""
+    verdict = _rule_out_total_collapse(tracker, end)
+    lowest = _lowest_rank(tracker.verdict)
+    if lowest is None or end < FINAL_PATIENCE or tracker.observer.failure is not None:
+        return [verdict]
+    low_rank = _dimensional_collapse(lowest)
+    return [low_rank] if verdict.severity == "ok" else [low_rank, verdict]
+
+
+def _rule_out_total_collapse(tracker: FeatureTracker, end: int) -> Finding:
     """Say whether the batches, which show no certain collapse, could have; training ended at ``end``."""
     if tracker.observer.failure is not None:
         return _inconclusive("no verdict on a collapse, because measuring the features failed.")
@@ -83,12 +94,11 @@ def rule_out_collapse(tracker: FeatureTracker, end: int) -> Finding:
             details=_describe_variation(check, mode),
             **values,
         )
-    layers = "1 layer" if check.num_layers == 1 else f"{check.num_layers:,} layers"
     return Finding(
         severity="ok",
         code="no_collapse",
-        summary=f"{verdict}: the input features of {layers} vary, and no weight matrix vanished.",
-        details=f"{_describe_variation(check, mode)} The check finds only a total collapse.",
+        summary=f"{verdict}: the outputs differ between samples, and no weight matrix vanished.",
+        details=_describe_variation(check, mode),
         values={"num_layers": check.num_layers, **values},
     )
 
@@ -119,13 +129,19 @@ def _dead_units(layer: str, step: int, num_layers: int) -> Finding:
 
 
 def _collapse(check: Check, since: int, mode: Mode) -> Finding:
+    if check.is_output:
+        action = (
+            "Scale the inputs or lower the learning rate, so that no final activation saturates."
+        )
+    else:
+        action = "Lower or warm up the learning rate, or use pre-norm; a self-supervised loss may need a stop-gradient."
     return Finding(
         severity="warning",
         code="feature_collapse",
-        summary=f"the features collapsed by step {since}, first at the input of {elide(check.layer, 40)}.",
-        action="Lower or warm up the learning rate, or use pre-norm; a self-supervised loss may need a stop-gradient.",
+        summary=f"the features collapsed by step {since}, first at {_place(check)}.",
+        action=action,
         details=(
-            f"From {check.layer} to the last layers, all samples have nearly the same features "
+            f"From {check.layer} on, all samples have nearly the same features "
             f"(layers affected: {check.num_layers}). {_describe_variation(check, mode)}"
         ),
         values={
@@ -135,6 +151,33 @@ def _collapse(check: Check, since: int, mode: Mode) -> Finding:
             "variation": check.variation,
         },
     )
+
+
+def _lowest_rank(verdict: Verdict) -> OutputRank | None:
+    """Return the lowest of the low ranks. Validation counts if noise may have raised those of training."""
+    ranks = list(verdict.ranks.get(Mode.TRAINING, ()))
+    if verdict.outcome(Mode.TRAINING) is not Outcome.VARYING:
+        ranks += verdict.ranks.get(Mode.VALIDATION, ())
+    return min((each for each in ranks if each.is_low), key=lambda each: each.rank, default=None)
+
+
+def _dimensional_collapse(output: OutputRank) -> Finding:
+    # No warning: the embeddings of three classes, or a regression's curves, rightly look the same.
+    return Finding(
+        severity="info",
+        code="dimensional_collapse",
+        summary=f"the output of {elide(output.module, 40)} uses {output.rank:.1f} of {output.width:,} dimensions.",
+        action="If these are embeddings, add negatives, a decorrelation term or centering, or lower the weight decay.",
+        details=(
+            f"This is the effective rank of {output.num_rows} rows. "
+            "It is rightly low if the targets span few dimensions, as in a regression or with few classes."
+        ),
+        values={"layer": output.module, "rank": output.rank, "width": output.width},
+    )
+
+
+def _place(check: Check) -> str:
+    return f"the {'output' if check.is_output else 'input'} of {elide(check.layer, 40)}"
 
 
 def _inconclusive(
@@ -170,7 +213,7 @@ def _doubt(check: Check, step: int, latest: Mapping[str, Features]) -> str:
     if step < FINAL_PATIENCE:
         return f"it takes {FINAL_PATIENCE} steps to rule one out"
     if check.outcome in DOUBTS:
-        return DOUBTS[check.outcome].format(layer=elide(check.layer, 40))
+        return DOUBTS[check.outcome].format(place=_place(check))
     ranks = [
         features.feature_rank
         for features in latest.values()

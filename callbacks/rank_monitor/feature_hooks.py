@@ -1,13 +1,13 @@
-"""Show the inputs of layers to a function during one step, through hooks that the step does not notice.
+"""Show the inputs of layers and the outputs of modules to functions, through hooks that a step does not notice.
 
-The hooks are ordinary forward pre-hooks. torch's global hooks would leave the modules untouched, but every call of a
-compiled module warns of them.
+These are hooks of the modules. torch's global hooks would leave the modules untouched, but every call of a compiled
+module warns of them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import ExitStack, nullcontext
+from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -16,13 +16,15 @@ from torch import Tensor, nn
 from torch.nn.utils.rnn import PackedSequence
 
 from lightning_sgd._capture.torch_internals import is_in_backward, is_transformed, without_modes
-from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._tensors.batches import children
 from lightning_sgd._tensors.compiler import (
-    around_compilations,
+    CompilationCallbacks,
     may_recompile_with_hook,
     never_compiled,
 )
-from lightning_sgd.callbacks.rank_monitor.layers import Layer
+from lightning_sgd.callbacks.rank_monitor.hidden_hooks import HiddenHook
+from lightning_sgd.callbacks.rank_monitor.layers import Layer, is_readable
+from lightning_sgd.functional.layers import is_scripted
 
 
 class Call(NamedTuple):
@@ -43,42 +45,31 @@ class Call(NamedTuple):
     kwargs: Mapping[str, Any]
 
 
-class HiddenHook:
-    """A forward pre-hook that copies, pickles and scripts of its module do not get.
+class Return(NamedTuple):
+    """What one call of a module has returned.
 
-    ``Module.__call__`` reads the ``items`` of a module's hooks. Copies and pickles call ``__reduce_ex__``, and
-    TorchScript and quantization call ``values``, so these two are patched to skip the hook.
+    Attributes:
+        name: The name of the module.
+        module: The module.
+        outputs: Its readable tensors, by a name such as ``net`` for a single one, and ``net[0]`` for the first of many.
+        num_inputs: The number of tensors among its arguments.
     """
 
-    def __init__(self, module: nn.Module, hook: Callable[..., None]) -> None:
-        self._hook = hook
-        self._handle = module.register_forward_pre_hook(hook, with_kwargs=True)
-        self._patches = Patches()
-        self._patches.wrap(module._forward_pre_hooks, "values", self._other_values)
-        self._patches.wrap(module._forward_pre_hooks, "__reduce_ex__", self._reduce)
-        self._patches.wrap(module._forward_pre_hooks_with_kwargs, "__reduce_ex__", self._reduce)
-
-    def remove(self) -> None:
-        """Leave the module as it was."""
-        self._handle.remove()
-        self._patches.remove()
-
-    def _other_values(self, values: Callable[[], Iterable[object]]) -> list[object]:
-        return [hook for hook in values() if hook is not self._hook]
-
-    def _reduce(self, reduce: Callable[[int], tuple[Any, ...]], protocol: int) -> tuple[Any, ...]:
-        kind, arguments, _patches, _, items = reduce(protocol)
-        others = [(key, value) for key, value in items if key != self._handle.id]
-        return kind, arguments, None, None, iter(others)
+    name: str
+    module: nn.Module
+    outputs: dict[str, Tensor]
+    num_inputs: int
 
 
 class FeatureHooks:
-    """Pass each readable call of ``layers`` to ``read``.
+    """Pass each readable call of ``layers`` to ``read``, and what ``modules`` return to ``read_return``.
+
+    No mode, transform or autocast applies to the operators of these functions.
 
     Args:
-        root: The module that holds the layers.
+        root: The module that holds the others.
         layers: The layers, by name.
-        read: Receives a :class:`Call`. No mode, transform or autocast applies to its operators.
+        modules: Modules of any kind, by name.
         attempt: Calls a function with arguments, and keeps its errors out of the step.
         reads_fused_blocks: Whether the input of a ``TransformerEncoderLayer`` that runs as one kernel stands in for
             that of its attention.
@@ -88,41 +79,60 @@ class FeatureHooks:
         self,
         root: nn.Module,
         layers: Mapping[str, Layer],
-        read: Callable[[Call], None],
-        attempt: Callable[..., object],
+        modules: Mapping[str, nn.Module],
         *,
+        read: Callable[[Call], None],
+        read_return: Callable[[Return], None],
+        attempt: Callable[..., object],
         reads_fused_blocks: bool,
     ) -> None:
         self._layers = {layer.module: (name, layer) for name, layer in layers.items()}
-        self._blocks = {x for x in root.modules() if isinstance(x, nn.TransformerEncoderLayer)}
+        self._names = {module: name for name, module in modules.items() if not is_scripted(module)}
+        self._fusable: set[nn.Module] = set()
+        if reads_fused_blocks:
+            self._fusable = {x for x in root.modules() if isinstance(x, nn.TransformerEncoderLayer)}
         self._read = read
+        self._read_return = read_return
         self._attempt = attempt
-        self._reads_fused_blocks = reads_fused_blocks
-        self._hook = never_compiled(partial(attempt, self._before_forward))
-        self._attached: dict[nn.Module, HiddenHook] = {}
+        before = never_compiled(partial(attempt, self._before_forward))
+        after = never_compiled(partial(attempt, self._after_forward))
+        self._pre_hook = HiddenHook(before, is_pre_hook=True)
+        self._hook = HiddenHook(after, is_pre_hook=False)
+        # The compiler guards the hooks that it has traced, so it never gets to see ours.
+        self._compilations = CompilationCallbacks(self._detach_all, partial(attempt, self._attach))
+        self._attached: set[nn.Module] = set()
 
     def run(self, step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call a step with the hooks attached."""
-        attach = partial(self._attempt, self._attach)
-        with ExitStack() as stack:
-            stack.callback(self._detach_all)
-            # The compiler guards the hooks that it has traced, so it never gets to see ours.
-            self._attempt(stack.enter_context, around_compilations(self._detach_all, attach))
-            attach()
+        try:
+            self._attempt(self._compilations.register)
+            self._attempt(self._attach)
             return step(*args, **kwargs)
+        finally:
+            self.remove()
+
+    def remove(self) -> None:
+        """Leave the modules as they were; call it again after an exception, which may have interrupted it."""
+        self._compilations.remove()
+        self._detach_all()
 
     def _attach(self) -> None:
-        for module in (*self._layers, *self._blocks):
-            if module not in self._attached and not may_recompile_with_hook(module):
-                self._attached[module] = HiddenHook(module, self._hook)
+        for module in (*self._layers, *self._fusable, *self._names):
+            if module in self._attached or may_recompile_with_hook(module):
+                continue
+            self._attached.add(module)  # first, in case of an interrupt
+            self._pre_hook.attach(module)
+            if module in self._names:
+                self._hook.attach(module)
 
-    def _detach(self, modules: Iterable[nn.Module]) -> None:
-        for module in modules:
-            if hook := self._attached.pop(module, None):
-                hook.remove()
+    def _detach(self, module: nn.Module) -> None:
+        self._pre_hook.detach(module)
+        self._hook.detach(module)
+        self._attached.discard(module)
 
     def _detach_all(self) -> None:
-        self._detach(list(self._attached))
+        for module in list(self._attached):
+            self._detach(module)
 
     def _before_forward(
         self,
@@ -133,14 +143,21 @@ class FeatureHooks:
     ) -> None:
         if is_compiler_on:
             # With a hook, the compiler would trace layers of torch that it otherwise skips.
-            self._detach([module])
-        if isinstance(module, nn.TransformerEncoderLayer) and _may_run_fused(module):
-            # A hook anywhere in the block turns its fused kernel off.
-            self._detach(module.modules())
-            if self._reads_fused_blocks:
-                module = module.self_attn
-        if module in self._layers:
-            self._observe(*self._layers[module], args, kwargs or {})
+            self._detach(module)
+        if module in self._fusable and _may_run_fused(module):
+            module = module.get_submodule("self_attn")
+        if module in self._layers and _is_plain_call():
+            # Modes must not see our operators: selective checkpointing counts them, for one.
+            with without_modes():
+                self._observe(*self._layers[module], args, kwargs or {})
+
+    def _after_forward(
+        self, is_compiler_on: bool, module: nn.Module, args: tuple[Any, ...], *rest: Any
+    ) -> None:
+        # torch omits the keyword arguments if the hook was just removed.
+        if len(rest) == 2 and not is_compiler_on and _is_plain_call():
+            with without_modes():
+                self._observe_return(module, args, *rest)
 
     def _observe(
         self, name: str, layer: Layer, args: tuple[Any, ...], kwargs: Mapping[str, Any]
@@ -148,21 +165,40 @@ class FeatureHooks:
         x = args[0] if args else next(iter(kwargs.values()), None)
         if isinstance(x, PackedSequence):
             x = x.data
-        # In the backward pass, activation checkpointing repeats calls.
-        if not isinstance(x, Tensor) or is_in_backward() or is_transformed() or _is_tracing():
-            return
-        # Modes must not see our operators: selective checkpointing counts them, for one.
-        with without_modes():
-            if layer.can_read(x) and not _is_captured(x):
-                with _without_autocast(x.device.type):
-                    features = torch.atleast_2d(x.detach().movedim(layer.dim, -1))
-                    self._read(Call(name, layer, x, features, kwargs))
+        if isinstance(x, Tensor) and layer.can_read(x) and not _is_captured(x):
+            with _without_autocast(x.device.type):
+                self._read(Call(name, layer, x, layer.units_last(x), kwargs))
+
+    def _observe_return(
+        self, module: nn.Module, args: tuple[Any, ...], kwargs: Mapping[str, Any], output: object
+    ) -> None:
+        name = self._names[module]
+        outputs = {
+            key: x
+            for key, x in _name_parts(name, output).items()
+            if isinstance(x, Tensor) and is_readable(x) and not _is_captured(x)
+        }
+        if outputs:
+            num_inputs = sum(isinstance(x, Tensor) for x in (*args, *kwargs.values()))
+            with _without_autocast(next(iter(outputs.values())).device.type):
+                self._read_return(Return(name, module, outputs, num_inputs))
 
 
-def _may_run_fused(block: nn.TransformerEncoderLayer) -> bool:
+def _name_parts(name: str, output: object) -> dict[str, object]:
+    if isinstance(output, (tuple, list, Mapping)):
+        return {f"{name}[{key}]": part for key, part in children(output).items()}
+    return {name: output}
+
+
+def _is_plain_call() -> bool:
+    # In the backward pass, activation checkpointing repeats calls.
+    return not (is_in_backward() or is_transformed() or _is_tracing())
+
+
+def _may_run_fused(block: nn.Module) -> bool:
     if block.training:
         return False
-    weights = block.self_attn.parameters(recurse=False)
+    weights = block.get_submodule("self_attn").parameters(recurse=False)
     return not (torch.is_grad_enabled() and any(each.requires_grad for each in weights))
 
 

@@ -13,12 +13,9 @@ from lightning.pytorch.utilities import rank_zero_info
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._run.length import steps_per_batch
 from lightning_sgd.callbacks._monitoring.layer_names import name_first
-from lightning_sgd.callbacks.rank_monitor.collapse import Mode, Outcome
 from lightning_sgd.callbacks.rank_monitor.feature_findings import EXTREMES
 from lightning_sgd.callbacks.rank_monitor.features import FeatureTracker
-
-MAX_VALIDATION_BATCHES = 4
-"""Batches of one validation that are tried, as long as their inputs are equal."""
+from lightning_sgd.callbacks.rank_monitor.verdict import Mode
 
 
 class Plan(NamedTuple):
@@ -28,7 +25,7 @@ class Plan(NamedTuple):
         run_length: The optimizer steps of the run.
         is_due: Tells whether a measurement is due within a number of optimizer steps.
         is_due_after_epoch: Whether one is due at the end of this epoch.
-        budget: The seconds that the features may have taken so far; ``None`` if there is no limit.
+        budget: The seconds that observing training steps may have taken so far; ``None`` if there is no limit.
     """
 
     run_length: float
@@ -45,8 +42,8 @@ class FeatureMonitor:
         self._first_step: int | None = None  # until its features are logged
         self._steps_per_batch = 1
         self._has_named_unseen = False
-        self._validated_at = 0  # optimizer step
-        self._tries_next_batch = False  # of the validation in progress
+        self._needs_samples = False  # in the validation in progress
+        self._is_confirmed = False
         self._timers: list[Timer] = []
         self._early_stops: list[EarlyStopping] = []
 
@@ -59,18 +56,20 @@ class FeatureMonitor:
         """Prepare for the first training step."""
         self._steps_per_batch = steps_per_batch(trainer)
         self._has_named_unseen = False
+        self._is_confirmed = False
         callbacks = trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
         self._timers = [each for each in callbacks if is_instance(each, Timer)]
         self._early_stops = [each for each in callbacks if is_instance(each, EarlyStopping)]
         self._first_step = None if self.tracker.times else trainer.global_step
-        self._validated_at = trainer.global_step
 
     def begin_batch(self, trainer: Trainer, batch: Any, batch_idx: int, plan: Plan) -> None:
-        """Observe a training batch, if it belongs to the first step or a measurement is near."""
+        """Observe a batch if it belongs to the first step, a measurement is near, or a collapse is suspected."""
         if self._observes_batch(trainer, batch_idx, plan):
             self.tracker.begin_batch(trainer, batch)
-        else:
-            self.tracker.skip_batch()
+            return
+        self.tracker.skip_batch()
+        if self.tracker.verdict.awaits_training_batch(trainer.global_step):
+            self.tracker.begin_confirming_batch(trainer, batch)
 
     def end_batch(self, trainer: Trainer) -> None:
         """Summarize a training batch, and name once the layers that showed no input."""
@@ -91,26 +90,36 @@ class FeatureMonitor:
         self._first_step = None
         return True
 
-    def begin_validation_batch(
-        self, trainer: Trainer, batch: Any, batch_idx: int, plan: Plan
-    ) -> None:
-        """Observe a batch of the first validation loader, if it is the first whose inputs differ."""
+    def begin_validation_batch(self, trainer: Trainer, batch: Any, batch_idx: int) -> None:
+        """Observe the first batch of the first loader, and a few later ones while the samples are too much alike."""
         if batch_idx == 0:
-            self._tries_next_batch = self._observes_validation(trainer, plan)
-            self._validated_at = trainer.global_step
-        if self._tries_next_batch and batch_idx < MAX_VALIDATION_BATCHES:
-            self.tracker.begin_validation_batch(trainer, batch)
+            latest = self.tracker.verdict.checks.get(Mode.VALIDATION)
+            # A resumed run repeats the validation of its checkpoint.
+            self._needs_samples = latest is None or latest.step != trainer.global_step
+        sizes = (
+            trainer.num_sanity_val_batches if trainer.sanity_checking else trainer.num_val_batches
+        )
+        is_chosen = batch_idx.bit_count() <= 1 or batch_idx + 1 == sizes[0]
+        if self._needs_samples and is_chosen:
+            self.tracker.begin_validation_batch(trainer, batch, batch_idx)
 
-    def end_validation_batch(self, trainer: Trainer) -> bool:
-        """Judge a validation batch, and return whether it has shown a collapse."""
-        outcome = self.tracker.end_validation_batch(trainer)
-        self._tries_next_batch = outcome is Outcome.EQUAL_INPUTS
-        return outcome is Outcome.COLLAPSED
+    def end_validation_batch(self, trainer: Trainer) -> None:
+        """Judge a validation batch, if it was observed."""
+        needs_samples = self.tracker.end_validation_batch(trainer)
+        if needs_samples is not None:
+            self._needs_samples = needs_samples
+
+    def take_confirmation(self) -> bool:
+        """Return whether a collapse has become certain since the last call; known on rank 0."""
+        was_confirmed = self._is_confirmed
+        self._is_confirmed = self.tracker.verdict.is_confirmed
+        return self._is_confirmed and not was_confirmed
 
     def measure(self, trainer: Trainer, *, is_final: bool, log_layers: bool) -> dict[str, float]:
         """Measure what was observed, and return the values to log; a collective."""
         if not self.tracker.measure(trainer, is_final):
             return {}
+        self.tracker.share_verdict(trainer, trainer.global_step if is_final else None)
         latest = self.tracker.latest()
         values = {"rank/num_collapsed": float(self.tracker.num_collapsed)}
         for key in EXTREMES:
@@ -119,6 +128,9 @@ class FeatureMonitor:
                 values[f"rank/{key}"] = fmean(known.values())
             if log_layers:
                 values |= {f"rank/{key}/{name}": x for name, x in known.items()}
+        for output in self.tracker.verdict.ranks.get(Mode.TRAINING, ()):
+            values[f"rank/output_rank/{output.module}"] = output.rank
+            values[f"rank/output_width/{output.module}"] = float(output.width)
         return values
 
     def end_window(self) -> None:
@@ -138,18 +150,7 @@ class FeatureMonitor:
             return True
         is_due = plan.is_due(ahead) or (ends_epoch and plan.is_due_after_epoch)
         has_begun = self.tracker.num_batches > 0
-        return is_due and (has_begun or self._can_afford(trainer, Mode.TRAINING, plan))
-
-    def _observes_validation(self, trainer: Trainer, plan: Plan) -> bool:
-        """Return whether this validation may be the last one, or else fits the budget."""
-        latest = self.tracker.verdict.checks.get(Mode.VALIDATION)
-        if latest is not None and latest.step == trainer.global_step:
-            return False  # a resumed run repeats the validation of its checkpoint
-        # The next one would follow after the same number of steps.
-        ahead = max(trainer.global_step - self._validated_at - 1, 0)
-        if trainer.should_stop or self._may_end(trainer, ahead, plan, may_stop_early=True):
-            return True
-        return trainer.sanity_checking or self._can_afford(trainer, Mode.VALIDATION, plan)
+        return is_due and (has_begun or self._can_afford(plan))
 
     def _may_end(self, trainer: Trainer, ahead: int, plan: Plan, *, may_stop_early: bool) -> bool:
         """Return whether training may end within ``ahead`` optimizer steps."""
@@ -162,8 +163,5 @@ class FeatureMonitor:
                 return True
         return step + ahead >= plan.run_length
 
-    def _can_afford(self, trainer: Trainer, mode: Mode, plan: Plan) -> bool:
-        """Return whether the budget allows another batch."""
-        if plan.budget is None:
-            return True
-        return self.tracker.can_afford(mode, plan.budget, 2 if trainer.enable_validation else 1)
+    def _can_afford(self, plan: Plan) -> bool:
+        return plan.budget is None or self.tracker.observer.seconds[Mode.TRAINING] <= plan.budget

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
@@ -16,30 +16,33 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from lightning_sgd._lightning.loops import validation_loaders
-from lightning_sgd._tensors.distributed import gather_texts, reduce_sum
+from lightning_sgd._tensors.distributed import gather_texts, reduce_max, reduce_sum
 from lightning_sgd._tensors.samples import batch_size_of
-from lightning_sgd.callbacks.rank_monitor.collapse import CollapseJudge, Mode, Outcome, Verdict
+from lightning_sgd.callbacks.rank_monitor.collapse import CollapseJudge
 from lightning_sgd.callbacks.rank_monitor.dead_units import DeadUnitJudge
 from lightning_sgd.callbacks.rank_monitor.heat_map import Panel
+from lightning_sgd.callbacks.rank_monitor.layer_graph import LayerGraph
 from lightning_sgd.callbacks.rank_monitor.layers import (
     layers_of_matrices,
     steps_until_settled,
     trainable_layers,
 )
 from lightning_sgd.callbacks.rank_monitor.observer import FeatureObserver, Readers
+from lightning_sgd.callbacks.rank_monitor.outputs import OutputReader
 from lightning_sgd.callbacks.rank_monitor.summaries import (
+    MAX_ROWS,
     MIN_ROWS,
     Features,
+    RowPicker,
     RowSampler,
     Summary,
     collapse_limit,
 )
-from lightning_sgd.callbacks.rank_monitor.variation import VariationReader
+from lightning_sgd.callbacks.rank_monitor.variation import Observation, VariationReader
+from lightning_sgd.callbacks.rank_monitor.verdict import Mode, Outcome, Verdict
 from lightning_sgd.functional.precision import widest_dtype
 from lightning_sgd.functional.spectra.weight_matrices import WeightMatrix
 
-MAX_ROWS = 256
-"""Rows in the sample of a layer."""
 MAX_ELEMENTS = 2**26
 """Elements in the samples of all layers."""
 
@@ -56,6 +59,7 @@ class FeatureTracker:
 
     def __init__(self) -> None:
         self.observer = FeatureObserver()
+        self._unmixed: Observation | None = None  # the batches of a validation, while of one class
         self.load_state_dict({})
         self.track([])
 
@@ -72,12 +76,6 @@ class FeatureTracker:
         width = sum(layer.width for layer in self._layers.values())
         self._max_rows = min(max(MAX_ELEMENTS // max(width, 1), MIN_ROWS), MAX_ROWS)
         self.num_bytes = 4 * width * self._max_rows
-
-    def can_afford(self, mode: Mode, budget: float, num_modes: int) -> bool:
-        """Return whether to observe a mode again; all modes together may have taken ``budget`` seconds so far."""
-        seconds = self.observer.seconds
-        has_time = sum(seconds.values()) <= budget and seconds[mode] <= budget / num_modes
-        return has_time or self.verdict.awaits_confirmation(mode)
 
     # Steps.
 
@@ -96,22 +94,35 @@ class FeatureTracker:
             make_readers = partial(self._training_readers, trainer, batch)
             self.observer.begin(trainer, Mode.TRAINING, make_readers)
 
+    def begin_confirming_batch(self, trainer: Trainer, batch: Any) -> None:
+        """Observe the next training step for the verdict alone."""
+
+        def make_readers() -> Readers:
+            picker = RowPicker(batch)
+            return Readers(variation=self._variation_reader(trainer, Mode.TRAINING, batch, picker))
+
+        if trainer.is_global_zero:
+            self.observer.begin(trainer, Mode.TRAINING, make_readers)
+
     def end_batch(self, step: int) -> list[str] | None:
-        """Summarize a training step, and return the layers that showed no input; ``None`` if it was not observed."""
+        """Summarize a training step, and return the layers that showed no input; ``None`` if it gave no rows."""
         return self.observer.end(Mode.TRAINING, partial(self._add_training_batch, step))
 
-    def begin_validation_batch(self, trainer: Trainer, batch: Any) -> None:
+    def begin_validation_batch(self, trainer: Trainer, batch: Any, batch_idx: int) -> None:
         """Observe the next validation step, whose batch is one of the first loader."""
 
         def make_readers() -> Readers:
-            loader = next(iter(validation_loaders(trainer)), None)
-            return Readers(variation=self._variation_reader(trainer, batch, loader))
+            picker = RowPicker(batch)
+            reader = self._variation_reader(trainer, Mode.VALIDATION, batch, picker)
+            return Readers(variation=reader)
 
+        if batch_idx == 0:
+            self._unmixed = None
         if trainer.is_global_zero:
             self.observer.begin(trainer, Mode.VALIDATION, make_readers)
 
-    def end_validation_batch(self, trainer: Trainer) -> Outcome | None:
-        """Judge a validation step; ``None`` if it was not observed."""
+    def end_validation_batch(self, trainer: Trainer) -> bool | None:
+        """Judge a validation step, and return whether that takes other samples; ``None`` if it was not observed."""
         return self.observer.end(Mode.VALIDATION, partial(self._add_validation_batch, trainer))
 
     # Results.
@@ -126,28 +137,31 @@ class FeatureTracker:
             name: self._judge(name, before.get(name, Features()), step, is_final)
             for name in self._names
         }
-        count = self._count_collapsed(rows, step if is_final else None)
         self._restart()
 
         device = trainer.strategy.root_device
         numbers = [number for row in rows.values() for number in row]
-        shared = torch.tensor([*numbers, count], dtype=widest_dtype(device), device=device)
+        shared = torch.tensor(numbers, dtype=widest_dtype(device), device=device)
         if not trainer.is_global_zero:
             shared.zero_()
         shared = reduce_sum(shared, trainer.world_size).cpu()
-        self.num_collapsed = int(shared[-1])
-        table = shared[:-1].view(len(rows), len(Features._fields)).clone()
+        table = shared.view(len(rows), len(Features._fields))
         if table[:, Features._fields.index("order")].isnan().all():
             return False
         self.times.append(step)
         self.tables.append(table)
         return True
 
-    def share_verdict(self, trainer: Trainer) -> None:
-        """Give all ranks what rank 0 has found by the end of training; a collective."""
+    def share_count(self, trainer: Trainer, end: int | None) -> None:
+        """Give all ranks :attr:`num_collapsed`; a collective. ``end`` is the last step, once training has ended."""
+        count = self._count_collapsed(end) if trainer.is_global_zero else 0
+        self.num_collapsed = int(reduce_max(trainer, [count])[0])
+
+    def share_verdict(self, trainer: Trainer, end: int | None) -> None:
+        """Give all ranks that count, and all else that rank 0 has found; a collective."""
         text = ""
         if trainer.is_global_zero:
-            count = self._count_collapsed(self.latest(), trainer.global_step)
+            count = self._count_collapsed(end)
             text = json.dumps([self.verdict.state_dict(), count, self.observer.failure])
         verdict, count, failure = json.loads(gather_texts(trainer, text)[0])
         self.num_collapsed = count
@@ -224,56 +238,90 @@ class FeatureTracker:
         # One batch gives rank and variation. Later ones add rows for the dead units, and confirm a collapse.
         done = {name for name, summary in self._summaries.items() if summary.max_rank > 0}
         limits = {name: 0 if name in done else self._max_rows for name in self._layers}
-        rows = RowSampler(self._layers, limits, batch)
-        if self.num_batches and Mode.TRAINING not in self.verdict.streaks:
+        picker = RowPicker(batch)
+        rows = RowSampler(self._layers, limits, picker)
+        is_awaited = self.verdict.awaits_training_batch(trainer.global_step)
+        if self.num_batches and not (is_awaited or Mode.TRAINING in self.verdict.streaks):
             return Readers(rows)
-        return Readers(rows, self._variation_reader(trainer, batch, trainer.train_dataloader))
+        return Readers(rows, self._variation_reader(trainer, Mode.TRAINING, batch, picker))
 
-    def _variation_reader(self, trainer: Trainer, batch: Any, loader: object) -> VariationReader:
-        layers = trainable_layers(trainer.lightning_module, self._layers)
+    def _variation_reader(
+        self, trainer: Trainer, mode: Mode, batch: Any, picker: RowPicker
+    ) -> VariationReader:
+        root = trainer.lightning_module
+        layers = trainable_layers(root, self._layers)
+        if mode is Mode.TRAINING:
+            graph = LayerGraph(layers)
+            loader = trainer.train_dataloader
+        else:
+            graph = None
+            loader = next(iter(validation_loaders(trainer)), None)
         batch_size = batch_size_of(batch, loader)
-        return VariationReader(layers, batch, batch_size, trainer.strategy.root_device)
+        outputs = OutputReader(
+            root,
+            layers,
+            graph,
+            known=self._collapse.known_outputs,
+            last_layers=self._collapse.structure.last_layers,
+            batch_size=batch_size,
+            picker=picker,
+        )
+        device = trainer.strategy.root_device
+        return VariationReader(
+            layers, graph, outputs, batch=batch, batch_size=batch_size, device=device
+        )
 
-    def _add_training_batch(self, step: int, readers: Readers) -> list[str]:
-        assert readers.rows is not None
+    def _add_training_batch(self, step: int, readers: Readers) -> list[str] | None:
+        if readers.variation is not None:
+            self._collapse.add(Mode.TRAINING, step, readers.variation.finish())
+        if readers.rows is None:
+            return None
         inputs = readers.rows.inputs
         has_bfloat16 = any(each.extremes[0].dtype == torch.bfloat16 for each in inputs.values())
         for order, (name, each) in enumerate(inputs.items()):
             self._summaries[name].add(each, order, self._max_rows, collapse_limit(has_bfloat16))
             self._dead_units.add(name, is_zero=each.is_zero)
-        if readers.variation is not None:
-            self._collapse.add(Mode.TRAINING, step, readers.variation.finish())
         if not self.num_batches:
             fewest = min((each.num_rows for each in inputs.values()), default=MIN_ROWS)
             self.window = math.ceil(MIN_ROWS / fewest) + 1
         self.num_batches += 1
         return [name for name in self._firsts if name not in inputs]
 
-    def _add_validation_batch(self, trainer: Trainer, readers: Readers) -> Outcome:
+    def _add_validation_batch(self, trainer: Trainer, readers: Readers) -> bool:
         assert readers.variation is not None
         observation = readers.variation.finish()
+        if self._unmixed is not None:
+            observation = observation.pooled(self._unmixed)
         settled_at = steps_until_settled(trainer.lightning_module)
         outcome = self._collapse.add(
             Mode.VALIDATION, trainer.global_step, observation, settled_at=settled_at
         )
-        if outcome is not Outcome.EQUAL_INPUTS:
-            for name, reading in observation.readings.items():
-                self._dead_units.add(name, is_zero=reading.is_zero)
-        return outcome
+        if outcome is Outcome.EQUAL_INPUTS:
+            return True
+        for name, reading in observation.readings.items():
+            self._dead_units.add(name, is_zero=reading.is_zero)
+        # In a sorted set, the samples of a batch have one class, and may rightly have one output.
+        is_constant = outcome in (Outcome.COLLAPSED, Outcome.PARTLY_CONSTANT)
+        is_unmixed = is_constant and not self._collapse.has_mixed_samples(observation)
+        self._unmixed = observation if is_unmixed else None
+        return is_unmixed
 
     def _judge(self, name: str, before: Features, step: int, is_final: bool) -> Features:
         summary = self._summaries.get(name, Summary())
+        streak = self.verdict.streaks.get(Mode.TRAINING)
+        is_total = streak is not None and streak.is_total
+        collapsed = self._collapse.collapsed_layers.get(Mode.TRAINING, ())
         return self._dead_units.judge(
             name,
             summary.after(before),
             step,
             limit=summary.limit,
             is_final=is_final,
-            reaches_last_layers=name in self._collapse.collapsed_layers.get(Mode.TRAINING, ()),
+            reaches_last_layers=is_total and name in collapsed,
         )
 
-    def _count_collapsed(self, rows: Mapping[str, Features], end: int | None) -> int:
-        names = {name for name, features in rows.items() if features.is_known_dead}
+    def _count_collapsed(self, end: int | None) -> int:
+        names = {name for name, features in self.latest().items() if features.is_known_dead}
         if (mode := self.verdict.collapsed_mode(end)) is not None:
             names.update(self._collapse.collapsed_layers[mode])
         return len(names)

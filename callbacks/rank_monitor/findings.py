@@ -9,13 +9,13 @@ from torch import Tensor
 
 from lightning_sgd._run.finding import Finding, diverged, with_caveat, with_details
 from lightning_sgd.callbacks._monitoring.layer_names import name_first
-from lightning_sgd.callbacks.rank_monitor.collapse import FINAL_PATIENCE
 from lightning_sgd.callbacks.rank_monitor.history import (
     NORM,
     RankHistory,
     describe_largest_fall,
     describe_mean,
 )
+from lightning_sgd.callbacks.rank_monitor.verdict import FINAL_PATIENCE
 
 MIN_STEPS = FINAL_PATIENCE
 """Layers that are initialized to zero may stay there for so long, as under a warm-up."""

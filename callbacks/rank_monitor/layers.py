@@ -29,11 +29,12 @@ class Layer(NamedTuple):
 
     def can_read(self, x: Tensor) -> bool:
         """Return whether a tensor is a dense, local input of this layer's shape."""
-        if type(x).__torch_dispatch__ is not Tensor.__torch_dispatch__:
-            return False
-        if x.layout != torch.strided or x.is_nested or x.is_meta or x.dtype not in DTYPES:
-            return False
-        return x.numel() > 0 and x.ndim >= -self.dim and x.shape[self.dim] == self.width
+        return is_readable(x) and x.ndim >= -self.dim and x.shape[self.dim] == self.width
+
+    def units_last(self, x: Tensor) -> Tensor:
+        """Return a detached view of an input or output, with the units last and at least one dimension before them."""
+        features: Tensor = torch.atleast_2d(x.detach().movedim(self.dim, -1))
+        return features
 
     def sample_dim(self, x: Tensor, batch_size: int | None) -> int | None:
         """Return the dimension of the samples in an input whose units come last; ``None`` if it is ambiguous."""
@@ -44,6 +45,25 @@ class Layer(NamedTuple):
             sizes = x.shape[: self.dim]
         matches = [dim for dim, size in enumerate(sizes) if size == batch_size]
         return matches[0] if len(matches) == 1 else None
+
+
+def is_readable(x: Tensor) -> bool:
+    """Return whether a tensor holds floating-point numbers, and is dense and local."""
+    if type(x).__torch_dispatch__ is not Tensor.__torch_dispatch__:
+        return False
+    if x.layout != torch.strided or x.is_nested or x.is_meta or x.dtype not in DTYPES:
+        return False
+    return x.numel() > 0
+
+
+def named_modules(root: nn.Module) -> dict[str, nn.Module]:
+    """Return all modules by their paths, and the root by the name of its class."""
+    # A compiled module has the name of the one that it wraps, and only it can be observed.
+    modules: dict[str, nn.Module] = {}
+    for path, module in root.named_modules():
+        name = plain_name(f"{path}.").removesuffix(".")
+        modules.setdefault(name or type(root).__name__, module)
+    return modules
 
 
 def layers_of_matrices(matrices: Sequence[WeightMatrix]) -> dict[str, Layer]:
@@ -65,13 +85,15 @@ def trainable_layers(root: nn.Module, named: Mapping[str, Layer]) -> dict[str, L
     return {name: layer for name, layer in layers.items() if _is_trainable(layer.module)}
 
 
-def steps_until_settled(root: nn.Module) -> float:
-    """Return the steps after which the running statistics of all normalization layers have forgotten their start."""
+def steps_until_settled(root: nn.Module) -> float | None:
+    """Return the steps after which all running statistics have forgotten their start; ``None`` if there are none."""
     momenta = [
         layer.momentum
         for layer in root.modules()
         if isinstance(layer, _NormBase) and layer.track_running_stats
     ]
+    if not momenta:
+        return None
     # Without a momentum, they are plain means, and with one of zero they never change.
     momentum = min(filter(None, momenta), default=1.0)
     return math.log(FORGOTTEN) / math.log1p(-momentum) if momentum < 1 else 0.0

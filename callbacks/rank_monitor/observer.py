@@ -11,10 +11,10 @@ from lightning.pytorch import Trainer
 
 from lightning_sgd._inputs.validation import warn_no_effect
 from lightning_sgd._lightning.patches import Patches
-from lightning_sgd.callbacks.rank_monitor.collapse import Mode
-from lightning_sgd.callbacks.rank_monitor.feature_hooks import Call, FeatureHooks
+from lightning_sgd.callbacks.rank_monitor.feature_hooks import Call, FeatureHooks, Return
 from lightning_sgd.callbacks.rank_monitor.summaries import RowSampler
 from lightning_sgd.callbacks.rank_monitor.variation import VariationReader
+from lightning_sgd.callbacks.rank_monitor.verdict import Mode
 
 T = TypeVar("T")
 
@@ -41,10 +41,11 @@ class FeatureObserver:
         self._readers: Readers | None = None
         self._input_devices: set[torch.device] = set()
         self._patches = Patches()
+        self._hooks: FeatureHooks | None = None
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave out the step in progress: a module that holds its monitor may be copied at any time."""
-        return vars(self) | {"_readers": None, "_patches": Patches()}
+        return vars(self) | {"_readers": None, "_patches": Patches(), "_hooks": None}
 
     def begin(self, trainer: Trainer, mode: Mode, make_readers: Callable[[], Readers]) -> None:
         """Observe the next step of a mode."""
@@ -75,7 +76,10 @@ class FeatureObserver:
         return result
 
     def cancel(self) -> None:
-        """Observe no further step."""
+        """Observe no further step, and remove what an interrupted one has left."""
+        if self._hooks is not None:
+            self._hooks.remove()
+        self._hooks = None
         self._patches.remove()
         self._readers = None
 
@@ -91,18 +95,26 @@ class FeatureObserver:
                 if call.name in reader.layers:
                     reader.read(call)
 
+        def read_return(returned: Return) -> None:
+            assert variation is not None
+            self._input_devices.update(x.device for x in returned.outputs.values())
+            variation.outputs.read(returned)
+
         hooks = FeatureHooks(
             trainer.lightning_module,
             layers,
-            read,
-            self._attempt,
+            {} if variation is None else variation.outputs.modules,
+            read=read,
+            read_return=read_return,
+            attempt=self._attempt,
             reads_fused_blocks=self._mode is Mode.VALIDATION,
         )
+        self._hooks = hooks
 
         def run(step: Callable[..., object], *args: Any, **kwargs: Any) -> object:
             output = hooks.run(step, *args, **kwargs)
             if variation is not None:
-                self._attempt(variation.read_output, output)
+                self._attempt(variation.read_loss, output)
             return output
 
         if self._mode is Mode.TRAINING:

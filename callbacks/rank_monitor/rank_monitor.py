@@ -22,6 +22,7 @@ from lightning_sgd._inputs.validation import (
     expect_switch,
     warn_outside_intended_use,
 )
+from lightning_sgd._lightning.loops import is_accumulating
 from lightning_sgd._run._message import detail
 from lightning_sgd._run.finding import Finding, with_caveat, with_details
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
@@ -294,6 +295,8 @@ class RankMonitor(Monitor):
         self.bound = (
             BoundTracker(self.matrices, trainer, self._guard.attempt) if self.log_bound else None
         )
+        if self.bound is not None:
+            self.bound.attach_hooks()
         if self.bound is not None and self._bound_state is not None:
             self.bound.load_state_dict(self._bound_state)
         self._feature_monitor.start(trainer)
@@ -316,15 +319,26 @@ class RankMonitor(Monitor):
     ) -> None:
         """Observe the features of the first batch of a validation within ``fit``."""
         if self._reads_features and trainer.state.fn == "fit" and not dataloader_idx:
-            plan = self._plan(trainer)
-            self._feature_monitor.begin_validation_batch(trainer, batch, batch_idx, plan)
+            self._feature_monitor.begin_validation_batch(trainer, batch, batch_idx)
 
     def on_validation_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, *args: Any, **kwargs: Any
     ) -> None:
         """Judge the features, if they were observed."""
-        if self._feature_monitor.end_validation_batch(trainer) and self.history.times:
-            self._warn_of_findings(trainer, pl_module)
+        self._feature_monitor.end_validation_batch(trainer)
+
+    def on_validation_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Report a collapse, before ``EarlyStopping`` reads the metrics."""
+        if self._reads_features and trainer.state.fn == "fit" and not trainer.sanity_checking:
+            self._warn_of_collapse(trainer, pl_module)
+            # Lightning counts the batch before a validation only after it.
+            self._log_changed_count(trainer, num_uncounted=int(not is_accumulating(trainer)))
+
+    def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Measure if it is due, and report a collapse that was confirmed since the last measurement."""
+        super().on_train_epoch_end(trainer, pl_module)
+        if self._reads_features:
+            self._log_changed_count(trainer, num_uncounted=0)
 
     def on_before_optimizer_step(
         self, trainer: Trainer, pl_module: LightningModule, optimizer: Optimizer
@@ -346,6 +360,7 @@ class RankMonitor(Monitor):
         is_first = self._reads_features and self._feature_monitor.ends_first_step(trainer)
         if is_first and (values := self._record_features(trainer)):
             self._log(trainer, values, num_uncounted=1)
+        self._warn_of_collapse(trainer, pl_module)
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
@@ -454,16 +469,21 @@ class RankMonitor(Monitor):
         """Measure what was observed, and return the values to log."""
         if not self.measure_features:
             return {}
-        values = self._feature_monitor.measure(
+        return self._feature_monitor.measure(
             trainer, is_final=self._is_final, log_layers=self.log_layers
         )
-        return values or self._changed_count()
 
-    def _changed_count(self) -> dict[str, float]:
-        """Return the number of collapsed layers to log, if a validation alone has changed it."""
-        count = float(self._feature_monitor.tracker.num_collapsed)
-        has_changed = count != self._last_values.get("rank/num_collapsed", count)
-        return {"rank/num_collapsed": count} if has_changed else {}
+    def _warn_of_collapse(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Warn of a collapse as soon as it is certain, also between measurements."""
+        if self._feature_monitor.take_confirmation() and self.history.times:
+            self._warn_of_findings(trainer, pl_module)
+
+    def _log_changed_count(self, trainer: Trainer, num_uncounted: int) -> None:
+        """Log the number of collapsed layers, if batches between measurements have changed it; a collective."""
+        tracker = self._feature_monitor.tracker
+        tracker.share_count(trainer, trainer.global_step if self._is_final else None)
+        if tracker.num_collapsed != self._last_values.get("rank/num_collapsed", 0):
+            self._log(trainer, {"rank/num_collapsed": float(tracker.num_collapsed)}, num_uncounted)
 
     @property
     def _reads_features(self) -> bool:
@@ -483,10 +503,9 @@ class RankMonitor(Monitor):
         super()._look_if_affordable(trainer, *args, **kwargs)
         self._feature_monitor.end_window()
         if kwargs.get("last") and self._reads_features:
-            self._feature_monitor.tracker.share_verdict(trainer)
             # A validation may have followed the final measurement.
-            if values := self._changed_count():
-                self._log(trainer, values, num_uncounted=0)
+            self._feature_monitor.tracker.share_verdict(trainer, trainer.global_step)
+            self._log_changed_count(trainer, num_uncounted=0)
 
     def _describe_overhead(self) -> str:
         seconds = self._feature_monitor.seconds
@@ -542,7 +561,7 @@ class RankMonitor(Monitor):
         adapter_finding = self._judge_adapters(adapters, end)
         findings = [each for each in (*problems, adapter_finding) if each]
         if not any(problems) and all(each.severity != "warning" for each in findings):
-            findings.append(rule_out_collapse(self._feature_monitor.tracker, end))
+            findings += rule_out_collapse(self._feature_monitor.tracker, end)
 
         # The numbers follow the first verdict.
         verdict = findings.pop(0)

@@ -18,12 +18,18 @@ from lightning_sgd.callbacks.rank_monitor.feature_hooks import Call
 from lightning_sgd.callbacks.rank_monitor.layers import Layer
 from lightning_sgd.functional.spectra.features import choose_rows, rank_and_variation
 
+MAX_ROWS = 256
+"""Rows in the sample of a layer."""
 MIN_ROWS = 32
 """Fewer rows do not show whether a unit is dead."""
 COLLAPSED = 1e-6
 """The variation below which features have collapsed."""
 COLLAPSED_IN_BFLOAT16 = 1e-5
 """Rounding to bfloat16 in any layer makes collapsed features differ."""
+ROUNDING = 1e-12
+"""The variation of copies of one row."""
+MARGIN = 100
+"""The factor by which a variation must differ from a limit, or from an earlier value, to be clearly different."""
 
 
 class Origin(IntEnum):
@@ -87,41 +93,22 @@ class Inputs:
         return not torch.cat(self.extremes).any()
 
 
-class RowSampler:
-    """Copy rows of the inputs of ``layers`` to the host, as many per layer as ``limits`` gives for its name.
+class RowPicker:
+    """Choose rows of the features of one batch, without its padding."""
 
-    Attributes:
-        inputs: By layer, in the order of the first calls. Wait for the device before reading them.
-    """
-
-    def __init__(self, layers: Mapping[str, Layer], limits: Mapping[str, int], batch: Any) -> None:
-        self.layers = layers
-        self.inputs: dict[str, Inputs] = defaultdict(Inputs)
-        self._limits = limits
+    def __init__(self, batch: Any) -> None:
         masks = (x for place, x in tensors_in(batch).items() if place[-1:] == ("attention_mask",))
         self._mask = next(masks, None)
         self._places: dict[object, tuple[Tensor, ...]] = {}  # most layers have the same rows
 
-    def read(self, call: Call) -> None:
-        """Add a call of a layer."""
+    def note_padding(self, call: Call) -> None:
+        """Take the mask of an attention layer, if it has one."""
         if isinstance(padding := call.kwargs.get("key_padding_mask"), Tensor):
             is_batch_first = getattr(call.layer.module, "batch_first", True)
             self._mask = (padding if is_batch_first else padding.t()) == 0
             self._places.clear()
-        x = call.features
-        row_dims = tuple(range(x.ndim - 1))
 
-        inputs = self.inputs[call.name]
-        inputs.origin = max(inputs.origin, Origin.of(call.input))
-        inputs.num_rows += x.shape[:-1].numel()
-        inputs.extremes.append(download(torch.stack([x.amin(row_dims), x.amax(row_dims)])))
-
-        limit = self._limits[call.name]
-        has_room = sum(map(len, inputs.rows)) < limit
-        if limit and (has_room or is_sampled_call(len(inputs.extremes))):
-            inputs.rows.append(download(self._sample(x, limit)))
-
-    def _sample(self, x: Tensor, limit: int) -> Tensor:
+    def pick(self, x: Tensor, limit: int) -> Tensor:
         """Return at most ``limit`` rows, without the padding if a mask fits them."""
         shape = x.shape[:-1]
         key = shape, limit, x.device
@@ -134,6 +121,38 @@ class RowSampler:
             places = torch.stack(torch.unravel_index(index, shape))
             self._places[key] = upload(places, x.device).unbind()
         return x[self._places[key]]
+
+
+class RowSampler:
+    """Copy rows of the inputs of ``layers`` to the host, as many per layer as ``limits`` gives for its name.
+
+    Attributes:
+        inputs: By layer, in the order of the first calls. Wait for the device before reading them.
+    """
+
+    def __init__(
+        self, layers: Mapping[str, Layer], limits: Mapping[str, int], picker: RowPicker
+    ) -> None:
+        self.layers = layers
+        self.inputs: dict[str, Inputs] = defaultdict(Inputs)
+        self._limits = limits
+        self._picker = picker
+
+    def read(self, call: Call) -> None:
+        """Add a call of a layer."""
+        self._picker.note_padding(call)
+        x = call.features
+        row_dims = tuple(range(x.ndim - 1))
+
+        inputs = self.inputs[call.name]
+        inputs.origin = max(inputs.origin, Origin.of(call.input))
+        inputs.num_rows += x.shape[:-1].numel()
+        inputs.extremes.append(download(torch.stack([x.amin(row_dims), x.amax(row_dims)])))
+
+        limit = self._limits[call.name]
+        has_room = sum(map(len, inputs.rows)) < limit
+        if limit and (has_room or is_sampled_call(len(inputs.extremes))):
+            inputs.rows.append(download(self._picker.pick(x, limit)))
 
 
 @dataclass(slots=True)

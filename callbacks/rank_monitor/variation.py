@@ -1,11 +1,8 @@
-"""Measure how much the inputs of layers vary between the samples of one batch, and find the model's last layers."""
+"""Measure how much the inputs of layers and the outputs of a model vary between the samples of one batch."""
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Mapping
-from dataclasses import dataclass, field
-from math import isfinite
 from typing import Any, NamedTuple
 
 import torch
@@ -15,45 +12,20 @@ from lightning_sgd._capture.torch_internals import without_modes
 from lightning_sgd._tensors.batches import tensors_in
 from lightning_sgd._tensors.devices import with_generator
 from lightning_sgd.callbacks.rank_monitor.feature_hooks import Call
-from lightning_sgd.callbacks.rank_monitor.layers import Layer
+from lightning_sgd.callbacks.rank_monitor.layer_graph import LayerGraph
+from lightning_sgd.callbacks.rank_monitor.layers import Layer, is_readable
+from lightning_sgd.callbacks.rank_monitor.outputs import OutputReader
+from lightning_sgd.callbacks.rank_monitor.readings import Calls, Reading, combine_calls
+from lightning_sgd.callbacks.rank_monitor.structure import Structure
 from lightning_sgd.callbacks.rank_monitor.summaries import (
+    MARGIN,
+    ROUNDING,
     Origin,
     collapse_limit,
     download,
-    is_sampled_call,
 )
-from lightning_sgd.functional.spectra.features import (
-    range_between_samples,
-    variation_between_samples,
-)
-
-MAX_RANGE = 0.1
-"""Of a unit, relative to the largest feature. The sampled positions alone may be all padding or background."""
-
-
-class Reading(NamedTuple):
-    """The input of a layer in one batch; of several calls, the one that varies most.
-
-    Attributes:
-        variation: The fraction of the squared norm that varies between samples at the same position. Unless
-            ``knows_samples``, it is that between all rows, which is an upper bound.
-        relative_range: The largest difference between samples in the extremes of a unit, over the largest feature.
-        knows_samples: Whether the dimension of the samples is known.
-        is_zero: Whether all features are zero.
-        is_noisy: Whether random numbers were drawn in the model before this layer.
-        origin: Whether the input depends on trainable weights.
-    """
-
-    variation: float
-    relative_range: float
-    knows_samples: bool
-    is_zero: bool
-    is_noisy: bool
-    origin: Origin
-
-    def is_below(self, limit: float) -> bool:
-        """Return whether all samples have the same input, up to a variation of ``limit``."""
-        return self.variation < limit and self.relative_range < MAX_RANGE
+from lightning_sgd.callbacks.rank_monitor.verdict import OutputRank
+from lightning_sgd.functional.spectra.features import variation_between_samples
 
 
 class Observation(NamedTuple):
@@ -61,164 +33,134 @@ class Observation(NamedTuple):
 
     Attributes:
         readings: The finite inputs by layer, in the order of the first calls.
-        last_layers: The layers that feed no other one; known only in gradient mode.
-        unseen_last_layer: A last layer that showed no input, as a compiled one does.
+        outputs: The finite outputs by name.
+        ranks: The ranks of the outputs, by last layer.
+        structure: The ends of the model; ``None`` in validation.
         limit: The variation below which these features have collapsed.
         has_equal_samples: Whether the batch holds copies of one sample.
+        shared: For each tensor of the batch, the value that all samples share; ``None`` if they differ.
     """
 
     readings: dict[str, Reading]
-    last_layers: list[str]
-    unseen_last_layer: str | None
+    outputs: dict[str, Reading]
+    ranks: dict[str, OutputRank]
+    structure: Structure | None
     limit: float
     has_equal_samples: bool
+    shared: dict[str, Tensor | None]
 
+    def reading(self, name: str) -> Reading:
+        """Return an input or an output."""
+        return self.readings[name] if name in self.readings else self.outputs[name]
 
-@dataclass(slots=True)
-class _Calls:
-    is_noisy: bool
-    origin: Origin = Origin.DATA
-    count: int = 0
-    numbers: list[Tensor] = field(default_factory=list)  # variation, range and peak of each call
-    knows_samples: list[bool] = field(default_factory=list)
-
-    def combine(self, limit: float) -> Reading | None:
-        """Return one reading for all calls; ``None`` if none had two rows, or one was not finite."""
-        readings = []
-        for numbers, knows_samples in zip(self.numbers, self.knows_samples, strict=True):
-            variation, relative_range, peak = numbers.tolist()
-            if not (isfinite(variation) and isfinite(peak)):
-                return None
-            readings.append(
-                Reading(
-                    variation=variation,
-                    relative_range=relative_range,
-                    knows_samples=knows_samples,
-                    is_zero=peak == 0,
-                    is_noisy=self.is_noisy,
-                    origin=self.origin,
-                )
-            )
-        varying = [each for each in readings if not each.is_below(limit)]
-        if varying:
-            return max(varying, key=lambda each: (each.knows_samples, each.variation))
-        return max(readings, key=lambda each: (each.variation, not each.is_zero), default=None)
+    def pooled(self, earlier: Observation) -> Observation:
+        """Return what this batch and an earlier one show together, at the same weights."""
+        shared = dict.fromkeys(self.shared)
+        for place, value in self.shared.items():
+            other = earlier.shared.get(place)
+            if value is not None and other is not None and torch.equal(value, other):
+                shared[place] = value
+        return self._replace(
+            readings={k: x.pooled(earlier.readings.get(k)) for k, x in self.readings.items()},
+            outputs={k: x.pooled(earlier.outputs.get(k)) for k, x in self.outputs.items()},
+            ranks={},  # each batch has its own
+            shared=shared,
+        )
 
 
 class VariationReader:
-    """Reduce the inputs of ``layers`` in one batch to three numbers each, on their device."""
+    """Reduce the inputs of ``layers`` in one batch to a few numbers each, on their device.
+
+    Args:
+        layers: The trainable layers, by name.
+        graph: The graph of this step; ``None`` in validation.
+        outputs: Reads the outputs of the same batch.
+    """
 
     def __init__(
-        self, layers: Mapping[str, Layer], batch: Any, batch_size: int | None, device: torch.device
+        self,
+        layers: Mapping[str, Layer],
+        graph: LayerGraph | None,
+        outputs: OutputReader,
+        *,
+        batch: Any,
+        batch_size: int | None,
+        device: torch.device,
     ) -> None:
         self.layers = layers
-        self._batch = batch
+        self.outputs = outputs
+        self._graph = graph
         self._batch_size = batch_size
-        self._calls: dict[str, _Calls] = {}
-        self._graph = LastLayers()
+        self._calls: dict[str, Calls] = {}
         self._random_states = {device: _random_state(device)}
         self._unseen_last_layer: str | None = None
         self._has_bfloat16 = False
+        tensors = {".".join(place): x for place, x in tensors_in(batch).items() if _is_dense(x)}
+        self._largest = max(tensors, key=lambda place: tensors[place].numel(), default=None)
+        self._columns = {k: x.detach() for k, x in tensors.items() if x.shape[:1] == (batch_size,)}
+        self._is_shared = {k: download((x == x[:1]).all()) for k, x in self._columns.items()}
 
     def read(self, call: Call) -> None:
         """Add a call of a layer."""
-        self._graph.add(call)
+        if self._graph is not None:
+            self._graph.add(call)
         x = call.features
+        origin = Origin.of(call.input)
         self._has_bfloat16 |= x.dtype == torch.bfloat16
-        if not self._calls and Origin.of(call.input) is Origin.DATA:
+        if not self._calls and origin is Origin.DATA:
             self._random_states.clear()  # noise so far, as in diffusion, is part of the input
         if call.name not in self._calls:
-            self._calls[call.name] = _Calls(is_noisy=self._has_drawn(x.device))
-        calls = self._calls[call.name]
-        calls.origin = max(calls.origin, Origin.of(call.input))
-        calls.count += 1
-        if is_sampled_call(calls.count) and x.shape[:-1].numel() > 1:
-            dim = call.layer.sample_dim(x, self._batch_size)
-            calls.knows_samples.append(dim is not None)
-            numbers = variation_between_samples(x, dim), *range_between_samples(x, dim)
-            calls.numbers.append(download(torch.stack(numbers)))
+            self._calls[call.name] = Calls(is_noisy=self._has_drawn(x.device))
+        self._calls[call.name].add(x, origin, call.layer.sample_dim(x, self._batch_size))
 
-    def read_output(self, output: object) -> None:
+    def read_loss(self, output: object) -> None:
         """Look for last layers that were not seen, if the step has returned a loss with its graph."""
         loss = output.get("loss") if isinstance(output, Mapping) else output
-        if isinstance(loss, Tensor):
+        if self._graph is not None and isinstance(loss, Tensor):
             with without_modes():
-                self._unseen_last_layer = self._graph.find_unseen(loss, self.layers)
+                self._unseen_last_layer = self._graph.find_unseen(loss)
 
     def finish(self) -> Observation:
         """Return what the batch has shown; wait for the device first."""
         limit = collapse_limit(self._has_bfloat16)
-        readings = {}
-        for name, calls in self._calls.items():
-            if reading := calls.combine(limit):
-                readings[name] = reading
-        # In a reentrant checkpoint or a recurrent loop, the graph may show no last layer.
-        last_layers = self._graph.names or list(self._calls)[-1:]
+        readings = combine_calls(self._calls, limit)
+        outputs = self.outputs.readings(limit)
         is_varying = any(x.knows_samples and not x.is_below(limit) for x in readings.values())
-        has_equal_samples = not is_varying and _has_equal_samples(self._batch, self._batch_size)
-        return Observation(readings, last_layers, self._unseen_last_layer, limit, has_equal_samples)
+        shared = {k: x[0] if self._is_shared[k] else None for k, x in self._columns.items()}
+        # The largest tensor is rarely the labels.
+        has_equal_inputs = self._batch_size != 1 and shared.get(self._largest or "") is not None
+        sizes = {self.outputs.sizes[name] for name, x in outputs.items() if x.is_below(limit)}
+        return Observation(
+            readings=readings,
+            outputs=outputs,
+            ranks=self.outputs.ranks(),
+            structure=self._structure(readings),
+            limit=ROUNDING if self._varies_little(sizes, limit) else limit,
+            has_equal_samples=has_equal_inputs and not is_varying,
+            shared=shared,
+        )
+
+    def _structure(self, readings: dict[str, Reading]) -> Structure | None:
+        if self._graph is None:
+            return None
+        # In a reentrant checkpoint or a recurrent loop, the graph may show no last layer.
+        last_layers = self._graph.last_layers or list(self._calls)[-1:]
+        data_layers = [name for name, x in readings.items() if x.origin is Origin.DATA]
+        heads = self.outputs.find_heads(last_layers)
+        return Structure(last_layers, self._unseen_last_layer, data_layers, heads)
+
+    def _varies_little(self, sizes: set[int], limit: float) -> bool:
+        """Return whether a tensor of the batch has one of these sizes and hardly varies, as 1000 ± 1 does."""
+        return any(
+            0 < variation_between_samples(x.reshape(len(x), -1), 0) < MARGIN * limit
+            for x in self._columns.values()
+            if x.numel() in sizes and is_readable(x)
+        )
 
     def _has_drawn(self, device: torch.device) -> bool:
         """Return whether the default generator of a device has advanced within the model."""
         state = _random_state(device)
         return not torch.equal(state, self._random_states.setdefault(device, state))
-
-
-class LastLayers:
-    """Find the layers whose outputs enter no other layer, from the autograd graph of their inputs.
-
-    The order of the calls would not do: a model may have several heads, and may call a side branch last.
-
-    Attributes:
-        names: The last layers among those that were added so far.
-    """
-
-    def __init__(self) -> None:
-        self.names: list[str] = []
-        self._called: set[str] = set()
-        self._owners: dict[int, list[str]] = defaultdict(list)  # by the `id` of a parameter
-        self._seen: set[int] = set()  # likewise
-        self._mark = object()
-
-    def add(self, call: Call) -> None:
-        """Add a call of a trainable layer."""
-        if not torch.is_grad_enabled():
-            return
-        # Only the new part of the graph counts, so that a head may share its weight with an embedding.
-        for param in self._new_leaves(call.input):
-            for owner in self._owners.pop(id(param), ()):
-                if owner in self.names:
-                    self.names.remove(owner)
-        if call.name not in self._called:
-            self._called.add(call.name)
-            self.names.append(call.name)
-            for param in call.layer.module.parameters():
-                self._owners[id(param)].append(call.name)
-                self._seen.add(id(param))
-
-    def find_unseen(self, loss: Tensor, layers: Mapping[str, Layer]) -> str | None:
-        """Return a layer that was never added, and that feeds the loss but no added layer."""
-        unseen = set(map(id, self._new_leaves(loss))) - self._seen
-        for name, layer in layers.items():
-            if not unseen.isdisjoint(map(id, layer.module.parameters())):
-                return name
-        return None
-
-    def _new_leaves(self, x: Tensor) -> list[Tensor]:
-        """Return the leaves that a tensor reaches through nodes which no earlier call has visited."""
-        leaves = []
-        nodes: list[Any] = [x.grad_fn]
-        while nodes:
-            node = nodes.pop()
-            if node is None:
-                continue
-            if not node.next_functions and hasattr(node, "variable"):
-                leaves.append(node.variable)
-            # A set of the visited nodes would keep their saved tensors alive.
-            elif self._mark not in node.metadata:
-                node.metadata[self._mark] = True
-                nodes += [parent for parent, _ in node.next_functions]
-        return leaves
 
 
 def _random_state(device: torch.device) -> Tensor:
@@ -228,10 +170,5 @@ def _random_state(device: torch.device) -> Tensor:
     return torch.get_rng_state()
 
 
-def _has_equal_samples(batch: Any, batch_size: int | None) -> bool:
-    """Return whether the largest tensor of a batch, which is rarely its labels, is the same for all samples."""
-    dense = (x for x in tensors_in(batch).values() if x.layout == torch.strided and not x.is_nested)
-    largest = max(dense, key=Tensor.numel, default=None)
-    if largest is None or batch_size == 1 or largest.shape[:1] != (batch_size,):
-        return False
-    return torch.equal(largest, largest[:1].expand_as(largest))
+def _is_dense(x: Tensor) -> bool:
+    return x.layout == torch.strided and not x.is_nested and not x.is_meta

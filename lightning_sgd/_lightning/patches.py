@@ -73,7 +73,8 @@ class Patches:
     def remove(self) -> None:
         """Remove these patches, and leave those of other plug-ins in effect."""
         while self._patches:
-            self._patches.pop().remove()
+            self._patches[-1].remove()
+            self._patches.pop()
 
     def __enter__(self) -> Patches:
         return self
@@ -82,8 +83,9 @@ class Patches:
         self.remove()
 
     def _apply(self, patch: _Patch, value: object) -> None:
-        patch.apply(value)
+        # A patch is listed for as long as it may be in effect, so that `remove` also cleans up after Ctrl-C.
         self._patches.append(patch)
+        patch.apply(value)
 
 
 class _Absent:
@@ -111,26 +113,31 @@ class _Patch:
 
     def apply(self, value: object) -> None:
         self.value = value
-        self._store(value)
         self.stack.append(self)
+        self._store(value)
 
     def remove(self) -> None:
         self.is_removed = True
-        index = self.stack.index(self)
-        del self.stack[index]
-        if index == len(self.stack):
-            self._store(self.stored)
-        elif (above := self.stack[index]).stored is self.value:
-            above.original, above.stored = self.original, self.stored
+        if self in self.stack:
+            self._leave_stack()
         self.value = _Absent  # a wrapper refers to its patch, and that cycle would keep the owner
+
+    def _leave_stack(self) -> None:
+        index = self.stack.index(self)
+        if self is self.stack[-1]:
+            self._store(self.stored)
+        elif (above := self.stack[index + 1]).stored is self.value:
+            above.original = self.original
+            above.stored = self.stored
+        del self.stack[index]
 
     def _store(self, value: object) -> None:
         owner, name = self.owner, self.name
         if isinstance(owner, type):
-            if value is _Absent:
-                delattr(owner, name)
-            else:
+            if value is not _Absent:
                 setattr(owner, name, value)
+            elif name in vars(owner):
+                delattr(owner, name)
         # Not `setattr`, which modules intercept.
         elif value is _Absent:
             vars(owner).pop(name, None)

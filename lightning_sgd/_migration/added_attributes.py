@@ -37,12 +37,15 @@ from lightning_sgd.callbacks.communication_monitor.communication_monitor import 
 from lightning_sgd.callbacks.hard_sample_monitor.hard_sample_monitor import HardSampleMonitor
 from lightning_sgd.callbacks.hard_sample_monitor.table import SampleTable
 from lightning_sgd.callbacks.priority_sampling.priority_sampling import PrioritySampling
+from lightning_sgd.callbacks.rank_monitor.bound import BoundTracker
 from lightning_sgd.callbacks.rank_monitor.collapse import CollapseJudge
 from lightning_sgd.callbacks.rank_monitor.dead_units import DeadUnitJudge
 from lightning_sgd.callbacks.rank_monitor.feature_monitor import FeatureMonitor
 from lightning_sgd.callbacks.rank_monitor.features import FeatureTracker
 from lightning_sgd.callbacks.rank_monitor.observer import FeatureObserver
 from lightning_sgd.callbacks.rank_monitor.rank_monitor import RankMonitor
+from lightning_sgd.callbacks.rank_monitor.structure import Structure
+from lightning_sgd.callbacks.rank_monitor.verdict import Check, Streak, Verdict
 from lightning_sgd.callbacks.tail_averaging._own_average import OwnAverage
 from lightning_sgd.callbacks.tail_averaging.averaged_weights import AveragedWeights
 from lightning_sgd.callbacks.tail_averaging.batch_statistics import AverageStatistics
@@ -147,6 +150,11 @@ def _feature_monitor(old: Any) -> FeatureMonitor:
     return FeatureMonitor(_take(old, "_features", None))
 
 
+def _structure(old: Any) -> Structure:
+    names = "last_layers", "unseen_last_layer", "data_layers"
+    return Structure.from_state_dict({name: _take(old, f"_{name}", None) for name in names})
+
+
 def never(_: object) -> bool:
     """Return ``False``. A migrated monitor holds this function, and so do its own pickles."""
     return False
@@ -176,16 +184,25 @@ DEFAULTS: dict[type, dict[str, Default]] = {
     # Callbacks and their parts.
     AveragedWeights: {"has_diverged": False},
     BatchSizeDoubling: {"_is_counted": False},
+    BoundTracker: {"_counters": lambda _: []},
     ByzantineMonitor: {
         "deviations": lambda old: {kind: RejectionTally(old.horizon) for kind in DEVIATIONS},
         "_zeros": lambda old: RejectionTally(old.horizon),
     },
+    Check: {"is_output": False},
+    CollapseJudge: {
+        "structure": _structure,
+        "known_outputs": lambda _: {},
+        "_always_shared": lambda _: {},
+    },
     CommunicationMonitor: {"_batch_sizes": lambda _: [], "_step_clock": None, "_stopped_at": None},
+    FeatureObserver: {"_hooks": None},
     FeatureTracker: {
         "num_collapsed": 0,
         "observer": lambda _: FeatureObserver(),
         "_collapse": lambda _: CollapseJudge(),
         "_dead_units": lambda _: DeadUnitJudge(),
+        "_unmixed": None,
     },
     GradientCollector: {"_sampled_at": -1, "kept": lambda _: KeptBatches()},
     GradientMonitor: {"_recorder": _recorder},
@@ -217,7 +234,9 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "relative_sums": lambda _: torch.zeros(0, device="cpu"),
         "running": lambda _: RunningLoss(),
     },
+    Streak: {"is_total": True, "has_mixed_samples": True, "uses_running_statistics": False},
     Successive: {"_moving_sums": lambda old: padded_sums(_take(old, "_recent", torch.zeros(0)))},
+    Verdict: {"ranks": lambda _: {}},
     TailAveraging: {
         "keep_average": False,
         "_keeps": attrgetter("keep_average"),

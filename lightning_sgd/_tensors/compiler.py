@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from inspect import getattr_static
 from types import FunctionType
@@ -31,36 +31,37 @@ def _tell_if_compiler_is_on(function: Callable[..., object], *args: Any) -> None
     function(bool(torch._C._dynamo.eval_frame.get_eval_frame_callback()), *args)
 
 
-@contextmanager
-def around_compilations(
-    before: Callable[[], object], after: Callable[[], object]
-) -> Iterator[None]:
-    """Call two functions around each compilation that the block causes."""
+class CompilationCallbacks:
+    """Call two functions around each compilation, between :meth:`register` and :meth:`remove`."""
 
-    def on_start(_: object) -> None:
-        before()
+    def __init__(self, before: Callable[[], object], after: Callable[[], object]) -> None:
+        self._on_start: Callable[[object], Any] = lambda _: before()
+        self._on_end: Callable[[object], Any] = lambda _: after()
+        self._handler: Any = None
 
-    def on_end(_: object) -> None:
-        after()
+    def register(self) -> None:
+        """Add the callbacks."""
+        self._handler = torch._dynamo.callback.callback_handler
+        self._handler.register_start_callback(self._on_start)
+        self._handler.register_end_callback(self._on_end)
 
-    handler = torch._dynamo.callback.callback_handler
-    handler.register_start_callback(on_start)
-    handler.register_end_callback(on_end)
-    try:
-        yield
-    finally:
-        with suppress(ValueError):  # `torch.compiler.reset` has removed them
-            handler.remove_start_callback(on_start)
-            handler.remove_end_callback(on_end)
+    def remove(self) -> None:
+        """Remove those of the callbacks that are there; ``torch.compiler.reset`` may have removed them."""
+        if self._handler is None:
+            return
+        with suppress(ValueError):
+            self._handler.remove_start_callback(self._on_start)
+        with suppress(ValueError):
+            self._handler.remove_end_callback(self._on_end)
 
 
 def may_recompile_with_hook(module: nn.Module) -> bool:
-    """Return whether a new forward pre-hook on a module could fail a guard of code that is already compiled."""
+    """Return whether a new forward hook or pre-hook on a module could fail a guard of code that is already compiled."""
     if not torch._dynamo.convert_frame.FRAME_COUNTER:
         return False
-    # By default, the absence of all pre-hooks is not guarded.
-    has_pre_hooks = _has_hooks(module, "_forward_pre_hooks")
-    if has_pre_hooks or not torch._dynamo.config.skip_nnmodule_hook_guards:
+    # By default, the absence of all hooks of a kind is not guarded.
+    has_hooks = _has_hooks(module, "_forward_pre_hooks") or _has_hooks(module, "_forward_hooks")
+    if has_hooks or not torch._dynamo.config.skip_nnmodule_hook_guards:
         return True
     return GUARDS_TRACED_CALLS and _is_call_traced(module)
 

@@ -811,10 +811,10 @@ def test_tokens_that_differ_do_not_rule_out_a_collapse(run):
     assert "were equal" in result.find("info", "collapse_inconclusive").summary
 
 
-def test_a_last_input_that_was_always_constant_is_not_ok(run):
+def test_a_last_input_that_was_always_constant_is_a_collapse(run):
     model = Model(width=8, middle=lambda: nn.Sequential(nn.Linear(32, 32), nn.Threshold(1e9, 1.0)))
     result = run(model, blobs(512, 512), RankMonitor, max_epochs=1)
-    assert "hardly differs" in result.find("info", "collapse_inconclusive").summary
+    assert result.find("warning", "feature_collapse").values["layer"] == "net.2.weight"
 
 
 def test_features_of_rank_one_are_not_ok(run):

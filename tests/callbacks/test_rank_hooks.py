@@ -192,7 +192,8 @@ def test_the_hooks_fail_no_guard_of_a_compiled_layer(kind, in_place):
     if in_place:
         layer.compile(backend="eager")
     layers = {"a": Layer(layer, -1, 4)}
-    hooks = FeatureHooks(layer, layers, nothing, lambda f, *x: f(*x), reads_fused_blocks=False)
+    readers = {"read": nothing, "read_return": nothing, "attempt": lambda f, *x: f(*x)}
+    hooks = FeatureHooks(layer, layers, {"a": layer}, reads_fused_blocks=False, **readers)
     with TRACED_CALLS[kind](layer) or nullcontext():
         expected = step(x)
         with torch._dynamo.config.patch(error_on_recompile=True):
@@ -392,8 +393,10 @@ def test_features_have_a_budget_of_their_own(tmp_path, monkeypatch):
     expected = len(train(measure_features=False).history.times)
     begin, monitor = clock[0], train()
     assert 20 < expected <= len(monitor.history.times) < 61
-    assert 300 < clock[0] - begin < 1.02 * 300
     state = monitor.state_dict()["features"]
+    # The sanity check and all 50 validations are observed, outside of the budget.
+    assert state["seconds"]["validation"] == pytest.approx(51 * 0.06)
+    assert 300 < clock[0] - begin - 51 * 0.06 < 1.02 * 300
     assert (state["times"][0], state["times"][-1]) == (1, 300)
     assert len(state["times"]) > 3
     assert monitor.findings[0].values["step"] == 300

@@ -138,7 +138,7 @@ def test_a_dead_layer_is_found_with_any_batch_size(tmp_path, caplog, size, step)
 def test_a_layer_that_never_lived_is_dead_at_the_end(tmp_path, caplog):
     with caplog.at_level(logging.INFO):
         fit(tmp_path, Model(mlp), loader(), None, [Sets({0: -100})], max_epochs=4)
-    assert "all units are dead by step 24, first at the input of net.4.weight" in caplog.text
+    assert "all units are dead by step 1, first at the input of net.4.weight" in caplog.text
 
 
 def test_a_network_that_starts_collapsed_is_found(tmp_path, caplog):
@@ -280,7 +280,9 @@ def test_a_collapse_is_found_in_its_first_layer(tmp_path, name):
     assert by_definition(outputs.flatten(0, 1)) > 1e-2
     assert (finding.code, finding.values["layer"]) == ("feature_collapse", "net.third.weight")
     assert finding.values["step"] == (5 if val is None else 6)
-    assert (counts, num_warnings) == ([0, 0, 0, 2, 2], 1)
+    # Training batches confirm it after ten steps. Under dropout they cannot, and the validation is enough.
+    assert counts == ([0, 0, 0, 2, 2] if val is None else [0, 2, 2, 2, 2])
+    assert num_warnings == 1
     healthy, counts, _ = judge(tmp_path, COLLAPSES[name](), data, val=val)
     assert (healthy.code, max(counts)) == ("no_collapse", 0)
 
@@ -524,7 +526,7 @@ def test_a_side_branch_whose_units_are_dead_stays_a_warning(tmp_path):
     )
     finding, counts, num_warnings = judge(tmp_path, model, loader(), kill, max_epochs=6)
     assert (finding.code, finding.values["layer"]) == ("dead_units", "net.boxes.2.weight")
-    assert (counts[-3:], num_warnings) == ([0, 1, 1], 1)
+    assert (counts, num_warnings) == ([0, 0, 0, 0, 2, 2, 2], 1)
 
 
 @pytest.mark.filterwarnings("ignore:Checkpoint directory", "ignore:You.re resuming from")

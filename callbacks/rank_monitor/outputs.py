@@ -1,0 +1,181 @@
+"""Read what a model puts out in one batch: the outputs of its last layers, and what modules make of them.
+
+A module's output follows a layer if it depends on that layer's output, and has as many elements. That covers
+activation functions and normalization, also inside the ``forward`` of a module that holds the layer. It leaves out
+sums and similarities, which may be constant by design.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+from math import ceil, isfinite, prod
+from typing import NamedTuple
+
+from torch import Tensor, nn
+
+from lightning_sgd.callbacks.rank_monitor.feature_hooks import Return
+from lightning_sgd.callbacks.rank_monitor.layer_graph import LayerGraph
+from lightning_sgd.callbacks.rank_monitor.layers import Layer, named_modules
+from lightning_sgd.callbacks.rank_monitor.readings import Calls, Reading, combine_calls
+from lightning_sgd.callbacks.rank_monitor.structure import Head
+from lightning_sgd.callbacks.rank_monitor.summaries import MAX_ROWS, Origin, RowPicker, download
+from lightning_sgd.callbacks.rank_monitor.verdict import OutputRank
+from lightning_sgd.functional.spectra.features import rank_and_variation
+
+MAX_RANKED_LAYERS = 16
+"""Last layers whose outputs get a rank; a mixture of experts may have hundreds."""
+MAX_COLUMNS = 4096
+"""Units in the sample of an output, such as that of a language model."""
+
+
+class _Source(NamedTuple):
+    module: str
+    layer: str
+
+
+class _Sample(NamedTuple):
+    module: str
+    rows: Tensor
+    width: int
+
+
+class OutputReader:
+    """Read the outputs that earlier training steps have found, and let a training step find those of its own.
+
+    Args:
+        root: The module that holds the layers.
+        layers: The trainable layers, by name.
+        graph: The graph of this step; ``None`` in validation.
+        known: The layer that each output follows, by the name of the output. If it is empty, a training step reads
+            all outputs that may turn out to be the model's.
+        last_layers: The layers whose outputs get a rank.
+
+    Attributes:
+        modules: The modules to observe, by name.
+        sizes: The number of elements of each output that was read.
+    """
+
+    def __init__(
+        self,
+        root: nn.Module,
+        layers: Mapping[str, Layer],
+        graph: LayerGraph | None,
+        *,
+        known: Mapping[str, str],
+        last_layers: list[str],
+        batch_size: int | None,
+        picker: RowPicker,
+    ) -> None:
+        self._root = root
+        self._layers = layers
+        self._graph = graph
+        self._known = known
+        self._ranked = last_layers[:MAX_RANKED_LAYERS]
+        self._batch_size = batch_size
+        self._picker = picker
+        self._names = {layer.module: name for name, layer in layers.items()}
+        self._shapes: dict[str, tuple[int, ...]] = {}  # of each layer's latest output
+        self._sources: dict[str, _Source] = {}  # by output
+        self._returned: set[str] = set()
+        self._calls: dict[str, Calls] = defaultdict(Calls)
+        self._may_be_losses: set[str] = set()
+        self._samples: dict[str, _Sample] = {}
+        self.sizes: dict[str, int] = {}
+        self.modules = named_modules(root)
+        if graph is None:
+            names = {*known, *(name.rpartition("[")[0] for name in known)}
+            heads = {layers[name].module for name in known.values() if name in layers}
+            self.modules = {k: x for k, x in self.modules.items() if k in names or x in heads}
+
+    def read(self, returned: Return) -> None:
+        """Add what a module has returned."""
+        self._returned.add(returned.name)
+        if (layer := self._names.get(returned.module)) is not None:
+            name, x = next(iter(returned.outputs.items()))
+            self._read_layer(name, _Source(returned.name, layer), x)
+            return
+        for name, x in returned.outputs.items():
+            layer = self._known.get(name) if self._graph is None else self._graph.latest_layer(x)
+            if layer is None or not _fits(x, self._shapes.get(layer, ())):
+                continue
+            if returned.num_inputs > 1 or not self._holds(returned.module, layer):
+                self._may_be_losses.add(name)
+            self._add(name, _Source(returned.name, layer), x)
+
+    def find_heads(self, last_layers: list[str]) -> dict[str, Head]:
+        """Return the heads of a training step."""
+        graph = self._graph
+        assert graph is not None
+        outputs: dict[str, list[str]] = {layer: [] for layer in last_layers}
+        for name, (module, layer) in self._sources.items():
+            if layer in last_layers or self._ends_network(module, layer):
+                outputs.setdefault(layer, []).append(name)
+        return {
+            layer: Head(names, graph.entries(layer), graph.siblings(layer), layer in graph.logits)
+            for layer, names in outputs.items()
+        }
+
+    def readings(self, limit: float) -> dict[str, Reading]:
+        """Return the readings by the name of the output; wait for the device first."""
+        readings = combine_calls(self._calls, limit)
+        # A hinge loss is zero for all samples of a good model.
+        return {k: x for k, x in readings.items() if not (x.is_zero and k in self._may_be_losses)}
+
+    def ranks(self) -> dict[str, OutputRank]:
+        """Return the ranks of the finite outputs by layer; wait for the device first."""
+        ranks = {}
+        for layer, (module, rows, width) in self._samples.items():
+            rank, _ = rank_and_variation(rows)
+            if isfinite(rank):
+                has_one_top_unit = len(rows.argmax(1).unique()) == 1
+                ranks[layer] = OutputRank(module, rank, width, len(rows), has_one_top_unit)
+        return ranks
+
+    def _read_layer(self, name: str, source: _Source, x: Tensor) -> None:
+        layer = source.layer
+        dim = self._layers[layer].dim
+        if x.ndim < -dim:
+            return
+        self._shapes[layer] = x.shape
+        if self._graph is not None:
+            self._graph.add_output(layer, x, x.shape[dim])
+        self._add(name, source, x)
+
+        num_rows = min(x.numel() // x.shape[dim], MAX_ROWS)
+        most_rows = len(self._samples[layer].rows) if layer in self._samples else 1
+        if layer in self._ranked and num_rows > most_rows:
+            units = self._layers[layer].units_last(x)[..., :: ceil(x.shape[dim] / MAX_COLUMNS)]
+            rows = download(self._picker.pick(units, MAX_ROWS))
+            if len(rows) > 1:
+                self._samples[layer] = _Sample(source.module, rows, x.shape[dim])
+
+    def _add(self, name: str, source: _Source, x: Tensor) -> None:
+        layer = source.layer
+        # A module that runs after many layers, such as a shared activation, follows that of its latest call.
+        if self._sources.pop(name, source) != source and not self._known:
+            del self._calls[name]
+        self._sources[name] = source
+        if self._known and self._known.get(name) != layer:
+            return
+        features = self._layers[layer].units_last(x.detach().reshape(self._shapes[layer]))
+        sample_dim = self._layers[layer].sample_dim(features, self._batch_size)
+        self._calls[name].add(features, Origin.LEARNED, sample_dim)
+        self.sizes[name] = x.numel()
+
+    def _holds(self, module: nn.Module, layer: str) -> bool:
+        return self._layers[layer].module in module.modules()
+
+    def _ends_network(self, path: str, layer: str) -> bool:
+        """Return whether a module holds a layer, and was called by the step or the root, not by another part."""
+        module = self.modules[path]
+        if module in self._names or module is self._root:
+            return False
+        parts = path.split(".")
+        parents = (".".join(parts[:length]) for length in range(1, len(parts)))
+        return self._returned.isdisjoint(parents) and self._holds(module, layer)
+
+
+def _fits(x: Tensor, shape: tuple[int, ...]) -> bool:
+    """Return whether a tensor can take a shape without mixing its samples."""
+    return x.ndim > 0 and x.shape[:1] == shape[:1] and x.numel() == prod(shape)
