@@ -131,7 +131,11 @@ class CollapseJudge:
         if self._has_equal_inputs(observation):
             return Check(Outcome.EQUAL_INPUTS, step), _Collapse([], [])
 
-        collapse = self._find_collapse(mode, observation, last)
+        collapse = self._find_collapse(mode, observation, last, observation.limit)
+        streak = self.verdict.streaks.get(mode)
+        if streak is not None and streak.is_confirmed and not collapse.names:
+            # It ends only well above the limit, so that the verdict does not flicker.
+            collapse = self._find_collapse(mode, observation, last, MARGIN * observation.limit)
         if collapse.names:
             outcome = Outcome.COLLAPSED
             layer = collapse.names[0]
@@ -167,11 +171,10 @@ class CollapseJudge:
         is_learned = layer in observation.readings and layer not in structure.data_layers
         return [layer, *names] if is_learned and layer in structure.last_layers else names
 
-    def _find_collapse(self, mode: Mode, observation: Observation, last: list[str]) -> _Collapse:
+    def _find_collapse(
+        self, mode: Mode, observation: Observation, last: list[str], limit: float
+    ) -> _Collapse:
         """Return the heads that are constant although their data differs, and what leads up to them."""
-        limit = observation.limit
-        if (streak := self.verdict.streaks.get(mode)) and streak.is_confirmed:
-            limit *= MARGIN  # so that the verdict does not flicker
         constant = self._constant_heads(observation, limit)
         heads = {
             layer: end for layer, end in constant.items() if self._is_fed(layer, observation, limit)
@@ -221,11 +224,9 @@ class CollapseJudge:
         if not self._has_fallen(mode, end, observation):
             return False
         readings = [observation.reading(name) for name in self._ends(layer, observation)]
-        if not any(x.is_half for x in readings):
-            return True  # learning is never that exact
-        outputs = self.structure.heads[layer].outputs
-        own = observation.outputs.get(outputs[0]) if outputs else None
-        return own is not None and own.variation >= MARGIN * observation.limit
+        # Learning is never that exact, but rounding to 16 bits can make it look so.
+        is_rounded = any(x.is_half for x in readings)
+        return not is_rounded or self._puts_out_variation(layer, observation)
 
     def _collapsed_from_the_start(
         self, observation: Observation, constant: dict[str, str], limit: float
@@ -289,6 +290,18 @@ class CollapseJudge:
         variation = observation.reading(name).variation
         return variation < min(observation.limit / MARGIN, first * GROWTH)
 
+    def _arises_between_layers(self, name: str, observation: Observation) -> bool:
+        """Return whether an input is constant but not zero, although the output of the layer before it varies."""
+        order = list(observation.readings)
+        if name not in order[1:] or observation.readings[name].is_zero:
+            return False
+        previous = order[order.index(name) - 1]
+        return self._puts_out_variation(previous, observation)
+
+    def _puts_out_variation(self, layer: str, observation: Observation) -> bool:
+        own = observation.outputs.get(observation.own_outputs.get(layer, ""))
+        return own is not None and own.variation >= MARGIN * observation.limit
+
     def _is_informative(self, mode: Mode, check: Check) -> bool:
         """Return whether a batch replaces the latest one, which a dropped input or a short batch does not."""
         latest = self.verdict.checks.get(mode)
@@ -318,6 +331,10 @@ class CollapseJudge:
         streak.num_batches += 1
         streak.has_fallen = any(self._has_fallen(mode, name, observation) for name in collapse.ends)
         streak.is_stuck = all(self._is_stuck(mode, name, observation) for name in collapse.ends)
+        if streak.has_fallen and self._arises_between_layers(collapse.names[0], observation):
+            # A healthy quantizer often sends all samples to one code for its first dozens of steps.
+            streak.has_fallen = False
+            streak.is_stuck = True
         streak.is_total = collapse.is_total
         streak.has_mixed_samples |= self.has_mixed_samples(observation)
         self.collapsed_layers[mode] = collapse.names

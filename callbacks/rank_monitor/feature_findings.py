@@ -154,9 +154,9 @@ def _collapse(check: Check, since: int, mode: Mode) -> Finding:
 
 
 def _lowest_rank(verdict: Verdict) -> OutputRank | None:
-    """Return the lowest of the low ranks. Validation counts if noise may have raised those of training."""
+    """Return the lowest of the low ranks."""
     ranks = list(verdict.ranks.get(Mode.TRAINING, ()))
-    if verdict.outcome(Mode.TRAINING) is not Outcome.VARYING:
+    if verdict.needs_validation_ranks:
         ranks += verdict.ranks.get(Mode.VALIDATION, ())
     return min((each for each in ranks if each.is_low), key=lambda each: each.rank, default=None)
 

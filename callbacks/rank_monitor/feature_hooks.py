@@ -87,10 +87,13 @@ class FeatureHooks:
         reads_fused_blocks: bool,
     ) -> None:
         self._layers = {layer.module: (name, layer) for name, layer in layers.items()}
-        self._names = {module: name for name, module in modules.items() if not is_scripted(module)}
+        # By `id`, since the hash of a module may change, as that of a metric does with each update.
+        self._names = {id(module): name for name, module in modules.items()}
         self._fusable: set[nn.Module] = set()
         if reads_fused_blocks:
             self._fusable = {x for x in root.modules() if isinstance(x, nn.TransformerEncoderLayer)}
+        targets = *self._layers, *self._fusable, *modules.values()
+        self._targets = {id(module): module for module in targets if not is_scripted(module)}
         self._read = read
         self._read_return = read_return
         self._attempt = attempt
@@ -100,7 +103,7 @@ class FeatureHooks:
         self._hook = HiddenHook(after, is_pre_hook=False)
         # The compiler guards the hooks that it has traced, so it never gets to see ours.
         self._compilations = CompilationCallbacks(self._detach_all, partial(attempt, self._attach))
-        self._attached: set[nn.Module] = set()
+        self._attached: set[int] = set()
 
     def run(self, step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call a step with the hooks attached."""
@@ -117,22 +120,22 @@ class FeatureHooks:
         self._detach_all()
 
     def _attach(self) -> None:
-        for module in (*self._layers, *self._fusable, *self._names):
-            if module in self._attached or may_recompile_with_hook(module):
+        for key, module in self._targets.items():
+            if key in self._attached or may_recompile_with_hook(module):
                 continue
-            self._attached.add(module)  # first, in case of an interrupt
+            self._attached.add(key)  # first, in case of an interrupt
             self._pre_hook.attach(module)
-            if module in self._names:
+            if key in self._names:
                 self._hook.attach(module)
 
     def _detach(self, module: nn.Module) -> None:
         self._pre_hook.detach(module)
         self._hook.detach(module)
-        self._attached.discard(module)
+        self._attached.discard(id(module))
 
     def _detach_all(self) -> None:
-        for module in list(self._attached):
-            self._detach(module)
+        for key in list(self._attached):
+            self._detach(self._targets[key])
 
     def _before_forward(
         self,
@@ -155,7 +158,8 @@ class FeatureHooks:
         self, is_compiler_on: bool, module: nn.Module, args: tuple[Any, ...], *rest: Any
     ) -> None:
         # torch omits the keyword arguments if the hook was just removed.
-        if len(rest) == 2 and not is_compiler_on and _is_plain_call():
+        is_ours = len(rest) == 2 and id(module) in self._names  # a replica shares the hooks
+        if is_ours and not is_compiler_on and _is_plain_call():
             with without_modes():
                 self._observe_return(module, args, *rest)
 
@@ -172,7 +176,7 @@ class FeatureHooks:
     def _observe_return(
         self, module: nn.Module, args: tuple[Any, ...], kwargs: Mapping[str, Any], output: object
     ) -> None:
-        name = self._names[module]
+        name = self._names[id(module)]
         outputs = {
             key: x
             for key, x in _name_parts(name, output).items()

@@ -15,7 +15,7 @@ from lightning_sgd._run.length import steps_per_batch
 from lightning_sgd.callbacks._monitoring.layer_names import name_first
 from lightning_sgd.callbacks.rank_monitor.feature_findings import EXTREMES
 from lightning_sgd.callbacks.rank_monitor.features import FeatureTracker
-from lightning_sgd.callbacks.rank_monitor.verdict import Mode
+from lightning_sgd.callbacks.rank_monitor.verdict import MIN_DURATION, Mode
 
 
 class Plan(NamedTuple):
@@ -68,7 +68,11 @@ class FeatureMonitor:
             self.tracker.begin_batch(trainer, batch)
             return
         self.tracker.skip_batch()
-        if self.tracker.verdict.awaits_training_batch(trainer.global_step):
+        step = trainer.global_step
+        size = self._steps_per_batch
+        # A collapse in one branch of the final model counts only if it has lasted.
+        is_last_chance = size <= plan.run_length - step - MIN_DURATION < 2 * size
+        if is_last_chance or self.tracker.verdict.awaits_training_batch(step):
             self.tracker.begin_confirming_batch(trainer, batch)
 
     def end_batch(self, trainer: Trainer) -> None:

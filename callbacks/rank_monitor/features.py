@@ -39,7 +39,7 @@ from lightning_sgd.callbacks.rank_monitor.summaries import (
     collapse_limit,
 )
 from lightning_sgd.callbacks.rank_monitor.variation import Observation, VariationReader
-from lightning_sgd.callbacks.rank_monitor.verdict import Mode, Outcome, Verdict
+from lightning_sgd.callbacks.rank_monitor.verdict import PATIENCE, Mode, Outcome, Verdict
 from lightning_sgd.functional.precision import widest_dtype
 from lightning_sgd.functional.spectra.weight_matrices import WeightMatrix
 
@@ -257,12 +257,14 @@ class FeatureTracker:
             graph = None
             loader = next(iter(validation_loaders(trainer)), None)
         batch_size = batch_size_of(batch, loader)
+        needs_ranks = mode is Mode.TRAINING or self.verdict.needs_validation_ranks
         outputs = OutputReader(
             root,
             layers,
             graph,
             known=self._collapse.known_outputs,
-            last_layers=self._collapse.structure.last_layers,
+            ranked=self._collapse.structure.last_layers if needs_ranks else [],
+            reads_all_layers=trainer.global_step < PATIENCE and not trainer.sanity_checking,
             batch_size=batch_size,
             picker=picker,
         )

@@ -49,10 +49,12 @@ class OutputReader:
         graph: The graph of this step; ``None`` in validation.
         known: The layer that each output follows, by the name of the output. If it is empty, a training step reads
             all outputs that may turn out to be the model's.
-        last_layers: The layers whose outputs get a rank.
+        ranked: The layers whose outputs get a rank.
+        reads_all_layers: Whether to read the output of every layer too.
 
     Attributes:
         modules: The modules to observe, by name.
+        own_outputs: The name of each layer's output.
         sizes: The number of elements of each output that was read.
     """
 
@@ -63,7 +65,8 @@ class OutputReader:
         graph: LayerGraph | None,
         *,
         known: Mapping[str, str],
-        last_layers: list[str],
+        ranked: list[str],
+        reads_all_layers: bool,
         batch_size: int | None,
         picker: RowPicker,
     ) -> None:
@@ -71,7 +74,8 @@ class OutputReader:
         self._layers = layers
         self._graph = graph
         self._known = known
-        self._ranked = last_layers[:MAX_RANKED_LAYERS]
+        self._ranked = ranked[:MAX_RANKED_LAYERS]
+        self._reads_all_layers = reads_all_layers
         self._batch_size = batch_size
         self._picker = picker
         self._names = {layer.module: name for name, layer in layers.items()}
@@ -81,12 +85,14 @@ class OutputReader:
         self._calls: dict[str, Calls] = defaultdict(Calls)
         self._may_be_losses: set[str] = set()
         self._samples: dict[str, _Sample] = {}
+        self.own_outputs: dict[str, str] = {}
         self.sizes: dict[str, int] = {}
         self.modules = named_modules(root)
         if graph is None:
             names = {*known, *(name.rpartition("[")[0] for name in known)}
-            heads = {layers[name].module for name in known.values() if name in layers}
-            self.modules = {k: x for k, x in self.modules.items() if k in names or x in heads}
+            wanted = layers.keys() if reads_all_layers else layers.keys() & known.values()
+            own = {layers[name].module for name in wanted}
+            self.modules = {k: x for k, x in self.modules.items() if k in names or x in own}
 
     def read(self, returned: Return) -> None:
         """Add what a module has returned."""
@@ -138,6 +144,7 @@ class OutputReader:
         if x.ndim < -dim:
             return
         self._shapes[layer] = x.shape
+        self.own_outputs[layer] = name
         if self._graph is not None:
             self._graph.add_output(layer, x, x.shape[dim])
         self._add(name, source, x)
@@ -156,7 +163,8 @@ class OutputReader:
         if self._sources.pop(name, source) != source and not self._known:
             del self._calls[name]
         self._sources[name] = source
-        if self._known and self._known.get(name) != layer:
+        is_wanted = self._reads_all_layers and self.own_outputs[layer] == name
+        if self._known and self._known.get(name) != layer and not is_wanted:
             return
         features = self._layers[layer].units_last(x.detach().reshape(self._shapes[layer]))
         sample_dim = self._layers[layer].sample_dim(features, self._batch_size)
@@ -164,7 +172,7 @@ class OutputReader:
         self.sizes[name] = x.numel()
 
     def _holds(self, module: nn.Module, layer: str) -> bool:
-        return self._layers[layer].module in module.modules()
+        return any(part is self._layers[layer].module for part in module.modules())
 
     def _ends_network(self, path: str, layer: str) -> bool:
         """Return whether a module holds a layer, and was called by the step or the root, not by another part."""

@@ -34,6 +34,7 @@ class Observation(NamedTuple):
     Attributes:
         readings: The finite inputs by layer, in the order of the first calls.
         outputs: The finite outputs by name.
+        own_outputs: The name of each layer's output.
         ranks: The ranks of the outputs, by last layer.
         structure: The ends of the model; ``None`` in validation.
         limit: The variation below which these features have collapsed.
@@ -43,6 +44,7 @@ class Observation(NamedTuple):
 
     readings: dict[str, Reading]
     outputs: dict[str, Reading]
+    own_outputs: dict[str, str]
     ranks: dict[str, OutputRank]
     structure: Structure | None
     limit: float
@@ -133,6 +135,7 @@ class VariationReader:
         return Observation(
             readings=readings,
             outputs=outputs,
+            own_outputs=self.outputs.own_outputs,
             ranks=self.outputs.ranks(),
             structure=self._structure(readings),
             limit=ROUNDING if self._varies_little(sizes, limit) else limit,

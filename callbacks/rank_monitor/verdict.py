@@ -102,7 +102,8 @@ class Streak:
     Attributes:
         since: The step of the first one.
         has_fallen: Whether the variation is far below an earlier one.
-        is_stuck: Whether it is far below the limit, and has not grown since the first batch of the run.
+        is_stuck: Whether it counts only after ``PATIENCE`` steps. The variation is far below the limit and has not
+            grown since the first batch of the run, or it has fallen in a way that a young model may undo.
         is_confirmed: Whether the collapse was certain while training continued.
         is_total: Whether it reaches all last layers.
         has_mixed_samples: Whether the samples differed in all that they do elsewhere, such as their class.
@@ -139,6 +140,11 @@ class Verdict:
     def is_confirmed(self) -> bool:
         """Whether a collapse was certain while training continued, and has not ended."""
         return any(streak.is_confirmed for streak in self.streaks.values())
+
+    @property
+    def needs_validation_ranks(self) -> bool:
+        """Whether noise may have raised the ranks of the training batches."""
+        return self.outcome(Mode.TRAINING) is not Outcome.VARYING
 
     def outcome(self, mode: Mode) -> Outcome | None:
         """Return what the latest informative batch of a mode has shown."""

@@ -11,9 +11,11 @@ import numpy as np
 import pytest
 import torch
 from lightning.pytorch import Callback
+from lightning.pytorch.callbacks import EarlyStopping
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from lightning.pytorch.plugins import MixedPrecision
 from lightning.pytorch.strategies import DDPStrategy
+from support.rank_features import Scales, Validated, loader, mlp
 from support.training import Regression, batches, trainer
 from support.waiting import HANG_TIMEOUT
 
@@ -232,36 +234,45 @@ def test_a_matrix_that_shrinks_to_nothing_is_named_dead_and_left_out(tmp_path, c
 
 
 @pytest.mark.ranks
+@pytest.mark.filterwarnings("ignore:RankMonitor found that the features collapsed by step 12")
 def test_two_ranks_share_the_work_and_agree(tmp_path):
     class Save(Callback):
         def on_train_end(self, trainer, pl_module):
-            table = trainer.callbacks[0].history.tables[-1]
-            torch.save(table, tmp_path / f"{trainer.world_size}-{trainer.global_rank}.pt")
-            rank = trainer.callback_metrics["rank/feature_rank"]
-            torch.save(rank, tmp_path / f"features-{trainer.world_size}-{trainer.global_rank}.pt")
-            details = trainer.callbacks[0].findings[0].details
-            (tmp_path / f"{trainer.world_size}-{trainer.global_rank}.txt").write_text(details)
+            monitor = trainer.callbacks[0]
+            results = {
+                "table": monitor.history.tables[-1],
+                "metrics": dict(trainer.callback_metrics),
+                "details": monitor.findings[0].details,
+                "step": trainer.global_step,
+            }
+            torch.save(results, tmp_path / f"{trainer.world_size}-{trainer.global_rank}.pt")
+
+    def build():
+        return mlp().insert(4, torch.nn.Dropout(0.1))
 
     for devices in (1, 2):
         ddp = DDPStrategy(start_method="fork", timeout=HANG_TIMEOUT)
+        stop = EarlyStopping("rank/num_collapsed", divergence_threshold=0, patience=1_000_000)
+        # No measurement falls between the first and the final one.
+        callbacks = [watch(every_n_epochs=100), stop, Scales("0", {8: 1e-4}), Save()]
         trainer(
             tmp_path,
             devices=devices,
             strategy=ddp if devices == 2 else "auto",
-            callbacks=[watch(include=["net.*"]), Save()],
-            max_epochs=1,
-            limit_train_batches=1,
+            callbacks=callbacks,
+            max_epochs=20,
             use_distributed_sampler=False,
-        ).fit(Wide(partial(torch.optim.SGD, lr=0.0)), batches())
+        ).fit(Validated(build, lr=0.0), loader(), loader())
     alone, first, second = (torch.load(tmp_path / f"{n}.pt") for n in ("1-0", "2-0", "2-1"))
-    assert torch.equal(first, second)
-    torch.testing.assert_close(first, alone)
-    assert (
-        len({float(torch.load(tmp_path / f"features-{n}.pt")) for n in ("1-0", "2-0", "2-1")}) == 1
-    )
+    assert alone["step"] == first["step"] == second["step"] == 12
+    assert torch.equal(first["table"], second["table"])
+    torch.testing.assert_close(first["table"], alone["table"])
     # Only rank 0 observes the features.
-    (details,) = {(tmp_path / f"{n}.txt").read_text() for n in ("2-0", "2-1")}
-    assert "variation between samples" in details
+    assert first["metrics"] == second["metrics"]
+    assert first["metrics"]["rank/num_collapsed"] == 2
+    assert first["metrics"]["rank/feature_rank"] == alone["metrics"]["rank/feature_rank"]
+    assert first["details"] == second["details"]
+    assert "variation between samples" in first["details"]
 
 
 @pytest.mark.parametrize(

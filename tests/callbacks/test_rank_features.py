@@ -293,7 +293,8 @@ def test_other_steps_have_no_hooks_and_the_switch_leaves_none(tmp_path):
 
     hooked = []
     fit(tmp_path, Model(mlp, run), loader(), watch(every_n_steps=6))
-    assert [step for step, has in enumerate(hooked, start=1) if has] == [1, 5, 6, 11, 12]
+    # Step 2 comes ten steps before the end, so that a collapse has time to persist.
+    assert [step for step, has in enumerate(hooked, start=1) if has] == [1, 2, 5, 6, 11, 12]
     hooked.clear()
     assert not fit(tmp_path, Model(mlp, run), loader(), watch(measure_features=False))
     assert not any(hooked)

@@ -7,10 +7,12 @@ import io
 import logging
 import pickle
 import re
+import sys
 import time
 import weakref
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
+from itertools import count
 from unittest import mock
 
 import pytest
@@ -27,12 +29,14 @@ from support.rank_features import (
     measured,
     mlp,
     same_weights,
+    traces_of_hooks,
     watch,
 )
 from support.torch_versions import scripted, traced
 from support.training import trainer
 from torch import nn
 from torch.nn import functional
+from torchmetrics import MeanSquaredError
 
 from lightning_sgd import HardSampleMonitor, NoEffectWarning
 from lightning_sgd.callbacks.rank_monitor.feature_hooks import FeatureHooks
@@ -66,6 +70,17 @@ def test_a_step_may_copy_and_save_its_network(tmp_path):
     values = fit(tmp_path, Model(mlp, run), data, max_steps=1)
     expected = by_numpy(next(iter(data))[0].double().numpy())
     assert measured(values[1], "net.0.weight") == pytest.approx(expected, rel=1e-4)
+
+
+def test_a_metric_whose_hash_changes_loses_its_hooks(tmp_path):
+    def run(net, x):
+        outputs = net[0](x)
+        net[1](outputs, x)
+        return outputs
+
+    model = Model(lambda: nn.ModuleList([mlp(), MeanSquaredError()]), run)
+    fit(tmp_path, model, loader(), monitor := watch(), max_epochs=4)
+    assert monitor.findings[0].code == "no_collapse"
 
 
 def test_the_capture_of_losses_does_not_notice(tmp_path):
@@ -265,6 +280,96 @@ def test_a_copy_keeps_the_hooks_of_the_user_and_a_step_may_add_one(tmp_path):
     (layer,) = (each[2] for each in copies)
     assert list(layer._forward_pre_hooks.values()) == [double]
     assert list(layer._forward_pre_hooks_with_kwargs) == list(layer._forward_pre_hooks)
+
+
+@pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor")  # torch's own, in tracing
+def test_a_hook_that_a_step_has_added_outlives_it_and_can_be_removed(tmp_path):
+    def run(net, x):
+        handles.append(net[4].register_forward_hook(lambda _, __, output: 2 * output))
+        return net(x)
+
+    handles, x = [], torch.ones(2, 8)
+    model = Model(mlp, run)
+    trainer(tmp_path, callbacks=[watch()], max_steps=1).fit(model, loader())
+    torch.compiler.reset()
+    compiled = torch.compile(lambda x: model.net(x), backend="eager", fullgraph=True)
+    doubled = [model.net(x), copy.deepcopy(model.net)(x), compiled(x)]
+    handles[0].remove()
+    assert all(torch.equal(each, 2 * model.net(x)) for each in doubled)
+
+
+@pytest.mark.parametrize("in_validation", [False, True], ids=["training", "validation"])
+def test_graphing_a_module_gets_as_far_as_without_the_monitor(tmp_path, monkeypatch, in_validation):
+    """No graph is captured: the call ends right after torch has counted the hooks."""
+    monkeypatch.setattr(torch.cuda, "CUDAGraph", mock.Mock(side_effect=LookupError("has counted")))
+
+    def train(*monitors):
+        def graph(net, x):
+            for module in (net, net[0], net[1], net[1].linear1):
+                with pytest.raises(LookupError, match="has counted"):
+                    torch.cuda.make_graphed_callables(module, (x,))
+                hooked.append(bool(module._forward_pre_hooks))
+            return net(x)
+
+        hooked = []
+        run, validate = (nn.Module.__call__, graph) if in_validation else (graph, None)
+        model = Validated(lambda: nn.Sequential(nn.Linear(8, 8), block()), run, validate=validate)
+        settings = {"limit_val_batches": int(in_validation), "num_sanity_val_steps": 0}
+        fitter = trainer(
+            tmp_path, callbacks=list(monitors), max_epochs=1, limit_train_batches=1, **settings
+        )
+        fitter.fit(model, loader(5, 8), loader(5, 8))
+        return hooked
+
+    assert train() == [False] * 4
+    assert train(watch(log_bound=True), watch(every_n_steps=1))[2:] == [True] * 2
+
+
+class Interrupter:
+    """Raises ``KeyboardInterrupt`` at the n-th distinct line of the code that adds and removes hooks and patches."""
+
+    FILES = "hidden_hooks.py", "feature_hooks.py", "observer.py", "patches.py", "compiler.py"
+
+    def __init__(self, number):
+        self.number, self.lines = number, set()
+
+    def __call__(self, frame, event, _):
+        file = frame.f_code.co_filename
+        if "lightning_sgd" not in file or not file.endswith(self.FILES):
+            return None
+        place = file, frame.f_lineno
+        if event == "line" and place not in self.lines:
+            self.lines.add(place)
+            if len(self.lines) == self.number:
+                raise KeyboardInterrupt
+        return self
+
+
+def test_an_interrupt_at_any_line_leaves_no_trace(tmp_path):
+    class Interrupted(Model):
+        def on_fit_start(self):
+            sys.settrace(interrupter)
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.1)
+
+    handler, tracer = torch._dynamo.callback.callback_handler, sys.gettrace()
+    for number in count(1):
+        interrupter, model = Interrupter(number), Interrupted(partial(nn.Linear, 8, 8))
+        expected = without_tensors(model.net)
+        run = trainer(tmp_path, callbacks=[watch(log_bound=True)], max_steps=1)
+        try:
+            with suppress(SystemExit), mock.patch("signal.signal"):
+                run.fit(model, loader())
+        finally:
+            sys.settrace(tracer)
+        assert not traces_of_hooks(model), number
+        assert without_tensors(model.net) == expected
+        assert "training_step" not in vars(run.strategy)
+        assert not handler.start_callbacks + handler.end_callbacks
+        if len(interrupter.lines) < number:
+            break
+    assert number > 150
 
 
 class HoldsMonitor(Validated):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import re
-import warnings
 from functools import partial
 
 import pytest
@@ -13,9 +12,12 @@ from lightning.pytorch import Callback
 from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 from support.rank_features import (
     Model,
+    Scales,
     Sets,
     Validated,
+    by_definition,
     fit,
+    judge,
     loader,
     mlp,
     watch,
@@ -188,11 +190,6 @@ def test_the_limit_follows_the_precision_and_a_collapse_does_not_flicker(
 # The variation between samples.
 
 
-def by_definition(x, dim=0):
-    x = x.detach().double().numpy()
-    return x.var(dim).sum() / (x**2).mean(dim).sum()
-
-
 @pytest.mark.parametrize("scale", [1e-30, 1.0, 1e30])
 @pytest.mark.parametrize(
     ("shape", "dim"), [((200, 8), 0), ((16, 16, 8), 0), ((7, 30, 8), 1), ((9, 3, 5, 8), 0)]
@@ -232,28 +229,6 @@ class Tokens(nn.Module):
         hidden = self.second(self.first(x).tanh()) + positions + query
         hidden = functional.dropout(hidden, self.dropout, self.training)
         return self.head(self.third(hidden).tanh())
-
-
-class Scales(Callback):
-    """Multiplies the weight of a layer by a factor, after some steps."""
-
-    def __init__(self, name, factors):
-        self.name, self.factors = name, factors
-
-    def on_train_batch_start(self, trainer, pl_module, *args):
-        factor = self.factors.get(trainer.global_step, 1.0)
-        pl_module.net.get_submodule(self.name).weight.data.mul_(factor)
-
-
-def judge(tmp_path, model, data, *callbacks, val=None, monitor=None, **settings):
-    """Return the first finding of four epochs, the counts of collapsed layers, and the number of early warnings."""
-    monitor = monitor or watch()
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.filterwarnings("always", "RankMonitor found")
-        settings = {"max_epochs": 4} | settings
-        values = fit(tmp_path, model, data, monitor, callbacks, val=val, **settings)
-    counts = [each["num_collapsed"] for each in values.values()]
-    return monitor.findings[0], counts, len(caught)
 
 
 def time_first(net, x):

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import warnings
+from collections import OrderedDict
+
 import numpy as np
 import torch
 from lightning.pytorch import Callback, LightningModule
@@ -82,9 +85,16 @@ def fit(tmp_path, model, data, monitor=None, callbacks=(), ckpt_path=None, val=N
     logged = Logged()
     run = trainer(tmp_path, callbacks=[monitor or watch(), logged, *callbacks], **settings)
     run.fit(model, data, val, ckpt_path=ckpt_path)
-    assert not any(each._forward_pre_hooks for each in model.modules())
-    assert not any(vars(each._forward_pre_hooks) for each in model.modules())
+    assert not traces_of_hooks(model)
     return logged.values
+
+
+def traces_of_hooks(model):
+    """Return the dictionaries of hooks that are not as those of a new module."""
+    kinds = "_forward_pre_hooks", "_forward_hooks"
+    names = *kinds, *(f"{kind}_with_kwargs" for kind in kinds)
+    found = (getattr(module, name) for module in model.modules() for name in names)
+    return [hooks for hooks in found if type(hooks) is not OrderedDict or hooks or vars(hooks)]
 
 
 def same_weights(first, second):
@@ -111,3 +121,30 @@ def by_numpy(rows):
 
 def measured(values, matrix):
     return values[f"feature_rank/{matrix}"], values[f"feature_variation/{matrix}"]
+
+
+def by_definition(x, dim=0):
+    x = x.detach().double().numpy()
+    return x.var(dim).sum() / (x**2).mean(dim).sum()
+
+
+class Scales(Callback):
+    """Multiplies the weight of a layer by a factor, after some steps."""
+
+    def __init__(self, name, factors):
+        self.name, self.factors = name, factors
+
+    def on_train_batch_start(self, trainer, pl_module, *args):
+        factor = self.factors.get(trainer.global_step, 1.0)
+        pl_module.net.get_submodule(self.name).weight.data.mul_(factor)
+
+
+def judge(tmp_path, model, data, *callbacks, val=None, monitor=None, **settings):
+    """Return the first finding of four epochs, the counts of collapsed layers, and the number of early warnings."""
+    monitor = monitor or watch()
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.filterwarnings("always", "RankMonitor found")
+        settings = {"max_epochs": 4} | settings
+        values = fit(tmp_path, model, data, monitor, callbacks, val=val, **settings)
+    counts = [each["num_collapsed"] for each in values.values()]
+    return monitor.findings[0], counts, len(caught)
