@@ -316,7 +316,7 @@ class CollapseJudge:
     def _note_ranks(self, mode: Mode, observation: Observation) -> None:
         heads = self.structure.heads
         ranks = [
-            rank._replace(is_logits=heads[layer].gives_logits)
+            rank._replace(use=heads[layer].use)
             for layer, rank in observation.ranks.items()
             if layer in heads
         ]

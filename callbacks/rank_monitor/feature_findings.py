@@ -162,11 +162,14 @@ def _lowest_rank(verdict: Verdict) -> OutputRank | None:
 
 
 def _dimensional_collapse(output: OutputRank) -> Finding:
+    used = f"{output.rank:.1f} of {output.width:,} dimensions"
+    if output.is_one_cluster:
+        used += ", and favors one unit for all samples"
     # No warning: the embeddings of three classes, or a regression's curves, rightly look the same.
     return Finding(
         severity="info",
         code="dimensional_collapse",
-        summary=f"the output of {elide(output.module, 40)} uses {output.rank:.1f} of {output.width:,} dimensions.",
+        summary=f"the output of {elide(output.module, 40)} uses {used}.",
         action="If these are embeddings, add negatives, a decorrelation term or centering, or lower the weight decay.",
         details=(
             f"This is the effective rank of {output.num_rows} rows. "

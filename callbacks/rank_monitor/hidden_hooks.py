@@ -12,6 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+import torch
 from torch import nn
 
 
@@ -75,6 +76,8 @@ class _Uncounted(OrderedDict[int, Any]):
         self.replaced = replaced
 
     def __len__(self) -> int:
+        if torch.compiler.is_compiling():  # compiled code calls the hooks that it has counted
+            return super().__len__()
         return super().__len__() - len(_hidden_keys(self))
 
     def __bool__(self) -> bool:

@@ -15,6 +15,16 @@ from torch import Tensor
 from lightning_sgd._capture.torch_internals import output_metadata
 from lightning_sgd.callbacks.rank_monitor.feature_hooks import Call
 from lightning_sgd.callbacks.rank_monitor.layers import Layer
+from lightning_sgd.callbacks.rank_monitor.verdict import Use
+
+USES = {
+    "SoftmaxBackward0": Use.SOFTMAX,
+    "LogSoftmaxBackward0": Use.SOFTMAX,
+    "LogsumexpBackward0": Use.SOFTMAX,
+    "NllLossBackward0": Use.LABELS,
+    "NllLoss2DBackward0": Use.LABELS,
+}
+"""By the name of the node that an output reaches."""
 
 
 class _Lineage(NamedTuple):
@@ -32,14 +42,10 @@ class _Lineage(NamedTuple):
 
 
 class LayerGraph:
-    """The dependencies between those of the trainable ``layers`` that were added so far.
-
-    Attributes:
-        logits: The layers whose outputs are scored against class labels, with one class for each unit.
-    """
+    """The dependencies between those of the trainable ``layers`` that were added so far."""
 
     def __init__(self, layers: Mapping[str, Layer]) -> None:
-        self.logits: set[str] = set()
+        self._uses: dict[str, Use] = {}
         self._names: list[str] = []
         self._bits: dict[str, int] = {}
         self._ancestors: dict[str, int] = defaultdict(int)
@@ -79,16 +85,20 @@ class LayerGraph:
         if node is not None:
             node.metadata[self._key] = self._lineage(output)._replace(source=(name, width))
 
-    def latest_layer(self, x: Tensor) -> str | None:
-        """Return, of the layers on which a tensor depends, the one that began to run last."""
+    def latest_layer(self, x: Tensor) -> str:
+        """Return, of the layers on which a tensor depends, the one that began to run last; empty if there is none."""
         layers = self._lineage(x).layers
-        return self._names[layers.bit_length() - 1] if layers else None
+        return self._names[layers.bit_length() - 1] if layers else ""
 
     def find_unseen(self, loss: Tensor) -> str | None:
         """Return a layer that was never added, and that feeds the loss but no added layer."""
         uses = self._lineage(loss).stray_uses & ~self._hidden_uses
         names = (name for index, name in enumerate(self._stray_uses) if uses >> index & 1)
         return next((name for name in names if name not in self._bits), None)
+
+    def use(self, name: str) -> Use:
+        """Return what the step does with the output of a layer."""
+        return self._uses.get(name, Use.OTHER)
 
     def entries(self, name: str) -> list[str]:
         """Return the first layers on the paths that lead to a layer."""
@@ -134,17 +144,21 @@ class LayerGraph:
         return _Lineage(stray_uses=1 << (len(self._stray_uses) - 1))
 
     def _combine(self, node: Any, parents: list[_Lineage]) -> _Lineage:
-        if len(parents) != 1:
-            layers = 0
-            stray_uses = 0
-            for parent in parents:
-                layers |= parent.layers
-                stray_uses |= parent.stray_uses
+        layers = 0
+        stray_uses = 0
+        for parent in parents:
+            layers |= parent.layers
+            stray_uses |= parent.stray_uses
+        source = parents[0].source if parents else None
+        if source is None:
             return _Lineage(layers, stray_uses)
-        (lineage,) = parents
-        if lineage.source is not None and node.name().startswith("NllLoss"):
-            name, width = lineage.source
-            scores = output_metadata(node.next_functions[0][0])[0]
-            if width in scores.shape[1:2]:
-                self.logits.add(name)
-        return lineage
+        joins_views = node.name() == "CatBackward0" and all(x.source == source for x in parents)
+        if len(parents) > 1 and not joins_views:
+            return _Lineage(layers, stray_uses)
+
+        name, width = source
+        if node.name() in USES and self.use(name) is not Use.LABELS:
+            parent, index = node.next_functions[0]
+            if width in output_metadata(parent)[index].shape[1:]:
+                self._uses[name] = USES[node.name()]
+        return _Lineage(layers, stray_uses, source)

@@ -1,17 +1,18 @@
 """Read what a model puts out in one batch: the outputs of its last layers, and what modules make of them.
 
-A module's output follows a layer if it depends on that layer's output, and has as many elements. That covers
-activation functions and normalization, also inside the ``forward`` of a module that holds the layer. It leaves out
-sums and similarities, which may be constant by design.
+A module's output follows a layer if it depends on that layer's output, and has the same samples. That covers
+activation functions, normalization and pooling, also inside the ``forward`` of a module that holds the layer. It leaves
+out a vector with one sum or similarity for each sample, which may be constant by design.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping
-from math import ceil, isfinite, prod
+from math import ceil, isfinite
 from typing import NamedTuple
 
+import torch
 from torch import Tensor, nn
 
 from lightning_sgd.callbacks.rank_monitor.feature_hooks import Return
@@ -32,6 +33,18 @@ MAX_COLUMNS = 4096
 class _Source(NamedTuple):
     module: str
     layer: str
+
+
+class _Layout(NamedTuple):
+    shape: torch.Size
+    sample_dim: int | None  # once the units come last
+
+    def is_followed_by(self, x: Tensor) -> bool:
+        """Return whether a tensor has this shape, or else also begins with the samples."""
+        if x.shape == self.shape:
+            return True
+        is_reduced = x.ndim < 2 and x.numel() < self.shape.numel()
+        return self.sample_dim == 0 and x.shape[:1] == self.shape[:1] and not is_reduced
 
 
 class _Sample(NamedTuple):
@@ -79,7 +92,7 @@ class OutputReader:
         self._batch_size = batch_size
         self._picker = picker
         self._names = {layer.module: name for name, layer in layers.items()}
-        self._shapes: dict[str, tuple[int, ...]] = {}  # of each layer's latest output
+        self._layouts: dict[str, _Layout] = {}  # of each layer's latest output
         self._sources: dict[str, _Source] = {}  # by output
         self._returned: set[str] = set()
         self._calls: dict[str, Calls] = defaultdict(Calls)
@@ -102,8 +115,9 @@ class OutputReader:
             self._read_layer(name, _Source(returned.name, layer), x)
             return
         for name, x in returned.outputs.items():
-            layer = self._known.get(name) if self._graph is None else self._graph.latest_layer(x)
-            if layer is None or not _fits(x, self._shapes.get(layer, ())):
+            graph = self._graph
+            layer = self._known.get(name, "") if graph is None else graph.latest_layer(x)
+            if layer not in self._layouts or not self._layouts[layer].is_followed_by(x):
                 continue
             if returned.num_inputs > 1 or not self._holds(returned.module, layer):
                 self._may_be_losses.add(name)
@@ -118,7 +132,7 @@ class OutputReader:
             if layer in last_layers or self._ends_network(module, layer):
                 outputs.setdefault(layer, []).append(name)
         return {
-            layer: Head(names, graph.entries(layer), graph.siblings(layer), layer in graph.logits)
+            layer: Head(names, graph.entries(layer), graph.siblings(layer), graph.use(layer).value)
             for layer, names in outputs.items()
         }
 
@@ -143,7 +157,9 @@ class OutputReader:
         dim = self._layers[layer].dim
         if x.ndim < -dim:
             return
-        self._shapes[layer] = x.shape
+        features = self._layers[layer].units_last(x)
+        sample_dim = self._layers[layer].sample_dim(features, self._batch_size)
+        self._layouts[layer] = _Layout(x.shape, sample_dim)
         self.own_outputs[layer] = name
         if self._graph is not None:
             self._graph.add_output(layer, x, x.shape[dim])
@@ -152,7 +168,7 @@ class OutputReader:
         num_rows = min(x.numel() // x.shape[dim], MAX_ROWS)
         most_rows = len(self._samples[layer].rows) if layer in self._samples else 1
         if layer in self._ranked and num_rows > most_rows:
-            units = self._layers[layer].units_last(x)[..., :: ceil(x.shape[dim] / MAX_COLUMNS)]
+            units = features[..., :: ceil(x.shape[dim] / MAX_COLUMNS)]
             rows = download(self._picker.pick(units, MAX_ROWS))
             if len(rows) > 1:
                 self._samples[layer] = _Sample(source.module, rows, x.shape[dim])
@@ -166,8 +182,11 @@ class OutputReader:
         is_wanted = self._reads_all_layers and self.own_outputs[layer] == name
         if self._known and self._known.get(name) != layer and not is_wanted:
             return
-        features = self._layers[layer].units_last(x.detach().reshape(self._shapes[layer]))
-        sample_dim = self._layers[layer].sample_dim(features, self._batch_size)
+        shape, sample_dim = self._layouts[layer]
+        if x.shape == shape:
+            features = self._layers[layer].units_last(x)
+        else:
+            features = x.detach() if x.ndim > 1 else x.detach()[:, None]
         self._calls[name].add(features, Origin.LEARNED, sample_dim)
         self.sizes[name] = x.numel()
 
@@ -182,8 +201,3 @@ class OutputReader:
         parts = path.split(".")
         parents = (".".join(parts[:length]) for length in range(1, len(parts)))
         return self._returned.isdisjoint(parents) and self._holds(module, layer)
-
-
-def _fits(x: Tensor, shape: tuple[int, ...]) -> bool:
-    """Return whether a tensor can take a shape without mixing its samples."""
-    return x.ndim > 0 and x.shape[:1] == shape[:1] and x.numel() == prod(shape)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
+from lightning_sgd.callbacks.rank_monitor.verdict import Use
+
 
 @dataclass(slots=True)
 class Head:
@@ -14,13 +16,13 @@ class Head:
         outputs: The names of its outputs and of those that modules make of them, in the order of the forward pass.
         entries: The first layers on the paths that lead to it.
         siblings: The last layers that share an earlier layer with it, and do not depend on it.
-        gives_logits: Whether its output is scored against class labels.
+        use: The value of a :class:`Use`.
     """
 
     outputs: list[str] = field(default_factory=list)
     entries: list[str] = field(default_factory=list)
     siblings: list[str] = field(default_factory=list)
-    gives_logits: bool = False
+    use: str = Use.OTHER.value
 
 
 @dataclass(slots=True)

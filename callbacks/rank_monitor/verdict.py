@@ -10,6 +10,8 @@ from dataclasses import asdict, dataclass, field
 from enum import Enum
 from typing import Any, NamedTuple
 
+from lightning_sgd.callbacks.rank_monitor.summaries import MIN_ROWS
+
 MIN_DURATION = 10
 """Steps for which a collapse must persist while training continues."""
 MAX_DURATION = 100
@@ -45,6 +47,14 @@ class Outcome(Enum):
     NO_FEATURES = "no_features"  # no last layer had a learned input, or showed an output
 
 
+class Use(Enum):
+    """What a training step does with the output of a layer, as its graph shows."""
+
+    LABELS = "labels"  # it scores the units against class labels
+    SOFTMAX = "softmax"  # it turns them into probabilities, such as those of clusters or actions
+    OTHER = "other"
+
+
 class OutputRank(NamedTuple):
     """The effective rank (RankMe) of a last layer's output in one batch.
 
@@ -53,7 +63,7 @@ class OutputRank(NamedTuple):
         width: The number of units.
         num_rows: The number of samples, tokens or pixels that were compared.
         has_one_top_unit: Whether the same unit is the largest in all rows.
-        is_logits: Whether the output is scored against class labels.
+        use: The value of a :class:`Use`.
     """
 
     module: str
@@ -61,14 +71,20 @@ class OutputRank(NamedTuple):
     width: int
     num_rows: int
     has_one_top_unit: bool
-    is_logits: bool = False
+    use: str = Use.OTHER.value
+
+    @property
+    def is_one_cluster(self) -> bool:
+        """Whether many rows, which have no labels, all give the highest probability to the same unit."""
+        return Use(self.use) is Use.SOFTMAX and self.has_one_top_unit and self.num_rows >= MIN_ROWS
 
     @property
     def is_low(self) -> bool:
         """Whether few of many dimensions are in use; logits need no more, as long as they predict different classes."""
-        if self.is_logits and not self.has_one_top_unit:
+        if Use(self.use) is Use.LABELS and not self.has_one_top_unit:
             return False
-        return self.rank < min(self.width / 8, self.num_rows / 4, FEW_DIMENSIONS)
+        few = min(self.width / 8, self.num_rows / 4, FEW_DIMENSIONS)
+        return self.rank < few or self.is_one_cluster
 
 
 @dataclass(slots=True)

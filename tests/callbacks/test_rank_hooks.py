@@ -178,6 +178,14 @@ def test_nothing_is_compiled_again(tmp_path, caplog, way):
         assert second.state_dict()["features"]["times"] == [1, 7, 14, 21, 28]
 
 
+def test_the_bound_counts_the_uses_in_compiled_code(tmp_path):
+    torch.compiler.reset()
+    model = Model(lambda: torch.compile(mlp(), backend="eager", fullgraph=True))
+    model.configure_optimizers = lambda: torch.optim.SGD(model.parameters(), 0.1)
+    trainer(tmp_path, callbacks=[monitor := watch(log_bound=True)]).fit(model, loader())
+    assert monitor.bound.uses == [32] * 3
+
+
 class OwnCall(nn.Linear):
     def __call__(self, x):
         return super().__call__(x)

@@ -60,6 +60,7 @@ SATURATED = {
     "before dropout": (lambda: nn.Sequential(nn.Tanh(), nn.Dropout()), "net.function.0"),
     "a function": (lambda: torch.tanh, "net"),
     "another shape": (lambda: lambda x: x.tanh().view(-1, 2, 4), "net"),
+    "one unit of several": (lambda: lambda x: x[:, :1].tanh(), "net"),
     "beside a constant": (lambda: lambda x: (torch.ones_like(x), x.tanh()), "net[1]"),
     "a frozen layer": (frozen, "net.function.2"),
 }
@@ -198,7 +199,7 @@ RIGHT = {
         loader(),
     ),
     "the norms of normalized embeddings": lambda: (
-        Model(lambda: Around(lambda x: functional.normalize(x).norm(dim=1, keepdim=True))),
+        Model(lambda: Around(lambda x: functional.normalize(x).norm(dim=1))),
         loader(),
     ),
     "targets with a large offset": offset_regression,
@@ -307,6 +308,18 @@ def test_logits_are_not_embeddings(tmp_path, loss, offset, code):
     assert finding.code == code
 
 
+@pytest.mark.parametrize(("offset", "code"), [(0, "no_collapse"), (6, "dimensional_collapse")])
+@pytest.mark.parametrize("normalize", [torch.log_softmax, torch.logsumexp])
+def test_one_cluster_for_all_samples_is_not_ok(tmp_path, normalize, offset, code):
+    model = Model(partial(nn.Linear, 8, 8), lr=0.0)
+    model.net.bias.data[0] += offset
+    model.training_step = lambda batch: normalize(torch.cat([model.net(batch[0])] * 2), 1).mean()
+    finding, _, _ = judge(tmp_path, model, data := loader())
+    assert (len(model.net(data.dataset[:][0]).argmax(1).unique()) == 1) == bool(offset)
+    assert finding.code == code
+    assert ("one unit for all samples" in finding.summary) == bool(offset)
+
+
 # When it speaks.
 
 
@@ -390,7 +403,7 @@ def test_a_validation_of_one_class_gives_no_warning(tmp_path, dropout, has_label
     finding, counts, num_warnings = judge(
         tmp_path, Classifier(dropout), data, at_step(3, sharpen), val=val, limit_val_batches=2
     )
-    assert (finding.code, max(counts), num_warnings) == ("collapse_inconclusive", 0, 0)
+    assert (finding.severity, max(counts), num_warnings) == ("info", 0, 0)
 
 
 def test_training_batches_of_one_class_give_no_warning(tmp_path):
