@@ -89,9 +89,9 @@ class RankMonitor(Monitor):
     A LoRA adapter counts as one matrix, its update B·A, whose singular values are computed from the factors. Frozen
     matrices are left out until a measurement finds them trainable; a matrix that is frozen later keeps its last values.
 
-    The features that enter each layer are read on rank 0, in the training steps before a measurement and in the first
-    batch of a validation. A warning says if those of the model's last layers no longer differ between samples, or if
-    a layer has no live unit. A partial collapse, such as a low rank, gets only its numbers.
+    The features that enter each layer, and the outputs of the model, are read on rank 0, in the training steps before a
+    measurement and in the first batch of each validation. A warning says if the model, or one of its networks, gives
+    the same output for every input, or if a layer has no live unit. Wide outputs of a low rank get a finding too.
 
     .. list-table::
         :header-rows: 1
@@ -114,7 +114,9 @@ class RankMonitor(Monitor):
         * - ``rank/dead_fraction``
           - fraction of the input units that are zero in all rows (at least 32), averaged over the layers
         * - ``rank/num_collapsed``
-          - layers whose input features have certainly collapsed or died
+          - layers whose input or output has certainly collapsed or died
+        * - ``rank/output_rank/<layer>``, ``rank/output_width/<layer>``
+          - RankMe of at most 256 rows of a last layer's output, and the number of its units
         * - ``rank/<measure>/<matrix>``
           - the measure of one matrix, or of its layer's features, with ``log_layers``
         * - ``rank/bound_<eps>``, ``rank/bound_vacuous_<eps>``
@@ -125,7 +127,7 @@ class RankMonitor(Monitor):
     shows all matrices.
 
     Cost: about m²n + 4/3·m³ operations per m × n matrix with m ≤ n, or 2(m + n)r² per adapter, divided among the ranks,
-    and four small all-reduces. The first and the final measurement cover all matrices. Those in between take them in
+    and a few small collectives. The first and the final measurement cover all matrices. Those in between take them in
     rotation if ``max_overhead`` requires it; the means then use the latest value of each matrix. Training is bitwise
     identical with and without the monitor.
 
@@ -150,11 +152,11 @@ class RankMonitor(Monitor):
             without a GradScaler.
         bound_eps: Thresholds of the bound [ε].
         max_overhead: Time budget, as a fraction of the training time; null measures everything at every interval.
-            The features have a second budget of this size.
+            The features of training steps have a second budget of this size.
         save_figure: Save a heat map to the run's folder and to loggers that support figures. Requires the
             ``report`` extra.
         include_frozen: Also measure frozen matrices, and include them in the means.
-        measure_features: Also measure the features that enter the layers. This takes no further forward pass.
+        measure_features: Also measure the inputs of layers and the model's outputs, in no further forward pass.
 
     Raises:
         ValueError: If an argument is out of range, or the selection that was set leaves no matrix.
@@ -178,6 +180,8 @@ class RankMonitor(Monitor):
         "rank/feature_variation",
         "rank/dead_fraction",
         "rank/num_collapsed",
+        "rank/output_rank/*",
+        "rank/output_width/*",
         "rank/bound_*",
         "rank/*/*",
     )

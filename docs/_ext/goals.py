@@ -199,10 +199,10 @@ def _collapse(folder: Path) -> Goal:
         "Notice a collapse of features",
         "[`RankMonitor`](methods/rank_collapse.md#collapsed-features-and-dead-units)",
         f"Warns in {warnings('collapsed')} small runs that collapsed totally, and {warnings('healthy')} healthy ones",
-        f"Misses a partial collapse; without validation, it warns in {warnings('collapsed', 'Without')}",
+        f"A low rank gets no warning; without validation, it warns in {warnings('collapsed', 'Without')}",
         "**Rank collapse.** In short runs with a validation loop, `RankMonitor` "
-        f"[warns](experiments/rank_collapse.md#features) for {warnings('collapsed')} models whose features became the "
-        f"same for every input, and for {warnings('healthy')} healthy ones. It misses a partial collapse, and "
+        f"[warns](experiments/rank_collapse.md#features) for {warnings('collapsed')} models whose output became the "
+        f"same for every input, and for {warnings('healthy')} healthy ones. A low rank gets no warning. The monitor "
         f"takes {_percent_range(column(file, 'Overhead'))} of these runs' time.",
     )
 
