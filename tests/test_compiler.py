@@ -54,6 +54,16 @@ def test_functions_are_called_around_the_compilations_of_a_block_alone():
     assert events == ["before", "graph", "after", "graph"]
 
 
+def test_code_can_tell_that_the_compiler_calls_it():
+    def backend(graph, _):
+        answers.append(compiler.is_compiler_running())
+        return graph
+
+    answers = [compiler.is_compiler_running()]
+    torch.compile(lambda x: x + 2, backend=backend)(torch.ones(2))
+    assert answers == [False, True]
+
+
 def test_the_block_may_reset_the_compiler():
     callbacks = compiler.CompilationCallbacks(print, print)
     callbacks.register()

@@ -12,8 +12,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-import torch
 from torch import nn
+
+from lightning_sgd._tensors.compiler import is_compiler_running
 
 
 class HiddenHook:
@@ -76,7 +77,7 @@ class _Uncounted(OrderedDict[int, Any]):
         self.replaced = replaced
 
     def __len__(self) -> int:
-        if torch.compiler.is_compiling():  # compiled code calls the hooks that it has counted
+        if is_compiler_running():  # compiled code calls the hooks that it has counted
             return super().__len__()
         return super().__len__() - len(_hidden_keys(self))
 

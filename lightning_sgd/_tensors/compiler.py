@@ -31,6 +31,11 @@ def _tell_if_compiler_is_on(function: Callable[..., object], *args: Any) -> None
     function(bool(torch._C._dynamo.eval_frame.get_eval_frame_callback()), *args)
 
 
+def is_compiler_running() -> bool:
+    """Return whether the compiler is the caller; ``torch.compiler.is_compiling`` does not tell that in torch 2.9."""
+    return torch._guards.CompileContext.try_get() is not None
+
+
 class CompilationCallbacks:
     """Call two functions around each compilation, between :meth:`register` and :meth:`remove`."""
 
