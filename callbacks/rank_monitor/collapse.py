@@ -7,7 +7,14 @@ from typing import Any, NamedTuple
 from lightning_sgd.callbacks.rank_monitor.structure import Structure
 from lightning_sgd.callbacks.rank_monitor.summaries import MARGIN, ROUNDING
 from lightning_sgd.callbacks.rank_monitor.variation import Observation
-from lightning_sgd.callbacks.rank_monitor.verdict import Check, Mode, Outcome, Streak, Verdict
+from lightning_sgd.callbacks.rank_monitor.verdict import (
+    PATIENCE,
+    Check,
+    Mode,
+    Outcome,
+    Streak,
+    Verdict,
+)
 
 GROWTH = 10
 """The factor by which a variation has grown since the first batch if a layer is leaving its initialization."""
@@ -20,11 +27,13 @@ class _Collapse(NamedTuple):
         ends: For each head, the first of its input and outputs that is constant.
         names: These and the constant inputs that lead up to them, in the order of the forward pass.
         is_total: Whether all last layers are constant.
+        is_inner: Whether it is confined to networks that feed another one.
     """
 
     ends: list[str]
     names: list[str]
     is_total: bool = False
+    is_inner: bool = False
 
 
 class CollapseJudge:
@@ -188,7 +197,7 @@ class CollapseJudge:
         inputs = {name for layer in heads for name in self._lead_up(layer, observation, limit)}
         names = [name for name in observation.readings if name in inputs]
         names += [end for layer, end in heads.items() if layer not in inputs]
-        return _Collapse(list(heads.values()), names, is_total)
+        return _Collapse(list(heads.values()), names, is_total, heads.keys().isdisjoint(last))
 
     def _constant_heads(self, observation: Observation, limit: float) -> dict[str, str]:
         """Return the first constant end of each head that has one."""
@@ -331,8 +340,9 @@ class CollapseJudge:
         streak.num_batches += 1
         streak.has_fallen = any(self._has_fallen(mode, name, observation) for name in collapse.ends)
         streak.is_stuck = all(self._is_stuck(mode, name, observation) for name in collapse.ends)
-        if streak.has_fallen and self._arises_between_layers(collapse.names[0], observation):
-            # A healthy quantizer often sends all samples to one code for its first dozens of steps.
+        # For their first dozens of steps, a healthy quantizer may use one code, and an actor one action.
+        may_pass = collapse.is_inner or self._arises_between_layers(collapse.names[0], observation)
+        if streak.has_fallen and may_pass and step < PATIENCE:
             streak.has_fallen = False
             streak.is_stuck = True
         streak.is_total = collapse.is_total

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping
-from math import ceil, isfinite
+from math import isfinite
 from typing import NamedTuple
 
 import torch
@@ -22,12 +22,10 @@ from lightning_sgd.callbacks.rank_monitor.readings import Calls, Reading, combin
 from lightning_sgd.callbacks.rank_monitor.structure import Head
 from lightning_sgd.callbacks.rank_monitor.summaries import MAX_ROWS, Origin, RowPicker, download
 from lightning_sgd.callbacks.rank_monitor.verdict import OutputRank
-from lightning_sgd.functional.spectra.features import rank_and_variation
+from lightning_sgd.functional.spectra.features import choose_units, rank_and_variation
 
 MAX_RANKED_LAYERS = 16
 """Last layers whose outputs get a rank; a mixture of experts may have hundreds."""
-MAX_COLUMNS = 4096
-"""Units in the sample of an output, such as that of a language model."""
 
 
 class _Source(NamedTuple):
@@ -168,8 +166,7 @@ class OutputReader:
         num_rows = min(x.numel() // x.shape[dim], MAX_ROWS)
         most_rows = len(self._samples[layer].rows) if layer in self._samples else 1
         if layer in self._ranked and num_rows > most_rows:
-            units = features[..., :: ceil(x.shape[dim] / MAX_COLUMNS)]
-            rows = download(self._picker.pick(units, MAX_ROWS))
+            rows = download(self._picker.pick(choose_units(features), MAX_ROWS))
             if len(rows) > 1:
                 self._samples[layer] = _Sample(source.module, rows, x.shape[dim])
 

@@ -11,12 +11,13 @@ from torch import Tensor
 
 from lightning_sgd.callbacks.rank_monitor.summaries import Origin, download, is_sampled_call
 from lightning_sgd.functional.spectra.features import (
+    choose_units,
     range_between_samples,
     variation_between_samples,
 )
 
 MAX_RANGE = 0.1
-"""Of a unit, relative to the largest feature. The sampled positions alone may be all padding or background."""
+"""Of a unit, relative to the largest feature. The sampled positions and units alone may be all padding or zero."""
 
 
 class Reading(NamedTuple):
@@ -78,9 +79,10 @@ class Calls:
         self.is_half |= x.dtype.itemsize == 2
         self.count += 1
         if is_sampled_call(self.count) and x.shape[:-1].numel() > 1:
-            variation = variation_between_samples(x, sample_dim)
+            units = choose_units(x)
+            variation = variation_between_samples(units, sample_dim)
             numbers = torch.stack([variation, *range_between_samples(x, sample_dim)])
-            first_row = x[(0,) * (x.ndim - 1)]
+            first_row = units[(0,) * (x.ndim - 1)]
             self.numbers.append(download(torch.cat([numbers, first_row])))
             self.knows_samples.append(sample_dim is not None)
 

@@ -227,6 +227,16 @@ def test_a_young_quantizer_may_use_one_code_for_a_while(tmp_path, recovers_at, n
     assert (max(counts[:33]), warned) == (0, num_warnings)
 
 
+@pytest.mark.parametrize(("recovers_at", "num_warnings"), [(90, 0), (1000, 1)])
+def test_a_young_actor_may_take_one_action_for_a_while(tmp_path, recovers_at, num_warnings):
+    model = Validated(*PARTS["an actor before its critic"], lr=0.0)
+    recovers = at_step(recovers_at, lambda net: net[0].body[4].bias.zero_())
+    _, counts, warned = judge(
+        tmp_path, model, loader(), saturates("0.body.4", 9), recovers, val=loader(), max_epochs=36
+    )
+    assert (max(counts[:33]), warned) == (0, num_warnings)
+
+
 # The rank of the outputs.
 
 

@@ -26,6 +26,16 @@ def choose_rows(num_rows: int, count: int) -> Tensor:
     return edges[:-1] + edges.diff() * (parts[:-1] * 610 % 987) // 987
 
 
+def choose_units(x: Tensor, count: int = 4096) -> Tensor:
+    """Return a view with at most ``count`` evenly spaced units, which are in the last dimension.
+
+    Example:
+        >>> choose_units(torch.arange(7), 3)
+        tensor([0, 3, 6])
+    """
+    return x[..., :: ceil(x.shape[-1] / count)]
+
+
 def rank_and_variation(rows: Tensor) -> tuple[float, float]:
     """Return RankMe of N × K features, and the fraction of their squared norm that is not in their mean row.
 
