@@ -277,7 +277,11 @@ def test_only_a_file_store_gets_other_names_and_only_for_layers(tmp_path, is_loc
     run = fit(tmp_path, [database, files], rank(log_layers=True, save_figure=False))
     assert {key for key, _ in database.keys} == set(run.callback_metrics)
     assert len(database.keys) == len(set(database.keys))
-    expected = [(key.replace("/net.", ".net."), step) for key, step in database.keys]
+    # The keys of outputs have no mean that would be in their way.
+    expected = [
+        (key if "/output_" in key else key.replace("/net.", ".net."), step)
+        for key, step in database.keys
+    ]
     assert sorted(files.keys) == sorted(expected) != sorted(database.keys)
 
 

@@ -267,7 +267,12 @@ class CollapseJudge:
     ) -> tuple[Outcome, str]:
         """Return why a batch without a collapse does not rule one out, and in which layer, or that it does."""
         readings = observation.readings
-        ends = [name for layer in last for name in self._ends(layer, observation)]
+        heads = (
+            layer
+            for layer in self.structure.heads
+            if layer in last or self._is_fed(layer, observation, observation.limit)
+        )
+        ends = [name for layer in heads for name in self._ends(layer, observation)]
         learned = [name for name in readings if name not in self.structure.data_layers]
         for name in (*learned, *ends):
             variation = observation.reading(name).variation

@@ -68,11 +68,7 @@ class FeatureMonitor:
             self.tracker.begin_batch(trainer, batch)
             return
         self.tracker.skip_batch()
-        step = trainer.global_step
-        size = self._steps_per_batch
-        # A collapse in one branch of the final model counts only if it has lasted.
-        is_last_chance = size <= plan.run_length - step - MIN_DURATION < 2 * size
-        if is_last_chance or self.tracker.verdict.awaits_training_batch(step):
+        if self._needs_verdict(trainer.global_step, plan):
             self.tracker.begin_confirming_batch(trainer, batch)
 
     def end_batch(self, trainer: Trainer) -> None:
@@ -155,6 +151,13 @@ class FeatureMonitor:
         is_due = plan.is_due(ahead) or (ends_epoch and plan.is_due_after_epoch)
         has_begun = self.tracker.num_batches > 0
         return is_due and (has_begun or self._can_afford(plan))
+
+    def _needs_verdict(self, step: int, plan: Plan) -> bool:
+        """Return whether the next batch may decide on a collapse, or is the last from which one could still persist."""
+        verdict = self.tracker.verdict
+        size = self._steps_per_batch
+        is_last_chance = size <= plan.run_length - step - MIN_DURATION < 2 * size
+        return not verdict.is_confirmed and (is_last_chance or verdict.awaits_training_batch(step))
 
     def _may_end(self, trainer: Trainer, ahead: int, plan: Plan, *, may_stop_early: bool) -> bool:
         """Return whether training may end within ``ahead`` optimizer steps."""

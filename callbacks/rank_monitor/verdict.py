@@ -182,9 +182,7 @@ class Verdict:
         return min(certain, key=lambda mode: self.streaks[mode].since, default=None)
 
     def awaits_training_batch(self, step: int) -> bool:
-        """Return whether the training batch after a step may confirm or refute a collapse."""
-        if self.is_confirmed:
-            return False
+        """Return whether the training batch after a step may confirm or refute a collapse that is not certain yet."""
         training = self.checks.get(Mode.TRAINING)
         observed_at = -1 if training is None else training.step
         if Mode.VALIDATION in self.streaks and observed_at <= self.checks[Mode.VALIDATION].step:

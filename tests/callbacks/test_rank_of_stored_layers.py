@@ -60,7 +60,8 @@ def by_monitor(module, tmp_path, include_frozen=True, **settings):
         tmp_path, max_steps=3, callbacks=[RankMonitor(["stable_rank"], every_n_steps=1, **settings)]
     )
     fitted.fit(module, batches())
-    values = [each for each in fitted.callback_metrics.items() if "/feature_" not in each[0]]
+    of_features = "rank/feature_", "rank/output_"
+    values = [(k, x) for k, x in fitted.callback_metrics.items() if not k.startswith(of_features)]
     return {key.removeprefix("rank/"): float(value) for key, value in values if key.count("/") == 2}
 
 

@@ -158,6 +158,13 @@ def test_one_tower_is_named_by_its_first_constant_layer_without_a_measurement(
     assert (finding.code, finding.values["layer"]) == ("feature_collapse", "net.1.body.2.weight")
 
 
+def test_an_actor_that_hardly_varies_is_not_ok(tmp_path):
+    model = Model(*PARTS["an actor before its critic"], lr=0.0)
+    finding, _, _ = judge(tmp_path, model, loader(), Scales("0.body.4", {3: 2e-3}))
+    assert 1e-6 < by_definition(model.net[0](loader().dataset[:][0])) < 1e-4
+    assert "the output of net.0 hardly differs" in finding.summary
+
+
 # Constant outputs that are right.
 
 

@@ -243,9 +243,8 @@ def assert_same_training(ours, expected):
 
 def without_features(metrics):
     """They are those of rank 0's half of the batch."""
-    return {
-        key: x for key, x in metrics.items() if not key.startswith(("rank/feature", "rank/dead"))
-    }
+    of_features = "rank/feature", "rank/dead", "rank/output"
+    return {key: x for key, x in metrics.items() if not key.startswith(of_features)}
 
 
 @pytest.mark.ranks
