@@ -347,7 +347,8 @@ class CollapseJudge:
         streak.is_stuck = all(self._is_stuck(mode, name, observation) for name in collapse.ends)
         # For their first dozens of steps, a healthy quantizer may use one code, and an actor one action.
         may_pass = collapse.is_inner or self._arises_between_layers(collapse.names[0], observation)
-        if streak.has_fallen and may_pass and step < PATIENCE:
+        is_young = step < PATIENCE and not streak.is_confirmed
+        if streak.has_fallen and may_pass and is_young:
             streak.has_fallen = False
             streak.is_stuck = True
         streak.is_total = collapse.is_total
