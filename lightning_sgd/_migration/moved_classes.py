@@ -21,6 +21,7 @@ from lightning_sgd.callbacks._monitoring.recorders._batch_sources import (
 )
 from lightning_sgd.callbacks.rank_monitor.layers import Layer
 from lightning_sgd.callbacks.rank_monitor.summaries import Summary
+from lightning_sgd.callbacks.rank_monitor.verdict import Check, Mode, Outcome, Streak, Verdict
 from lightning_sgd.callbacks.tail_averaging.module_weights import SwappedTensors
 from lightning_sgd.callbacks.tail_averaging.tail_averaging import LoopPatches
 from lightning_sgd.functional.distributed.traffic import PeakBytes
@@ -49,7 +50,12 @@ MOVED: dict[str, object] = {
     "callbacks._monitoring.recorders.noise_recorder._Successive": Successive,
     "callbacks._monitoring.recorders.recorder.Collected": ExtraPasses,
     "callbacks._monitoring.worker_results.WorkerResults": WorkerResults,
+    "callbacks.rank_monitor.collapse.Check": Check,
+    "callbacks.rank_monitor.collapse.Mode": Mode,
+    "callbacks.rank_monitor.collapse.Outcome": Outcome,
+    "callbacks.rank_monitor.collapse.Streak": Streak,
     "callbacks.rank_monitor.collapse.Summary": Summary,
+    "callbacks.rank_monitor.collapse.Verdict": Verdict,
     "callbacks.rank_monitor.feature_hooks.Layer": Layer,
     "callbacks.tail_averaging.swapped_tensors.SwappedTensors": SwappedTensors,
     "callbacks.tail_averaging.tail_averaging._LoopPatches": LoopPatches,
