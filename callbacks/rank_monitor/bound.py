@@ -11,8 +11,8 @@ from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd, _ConvTransposeNd
 from torch.optim import SGD, Optimizer
 
+from lightning_sgd._lightning.hidden_hooks import HiddenHook
 from lightning_sgd._tensors.shards import full_tensor
-from lightning_sgd.callbacks.rank_monitor.hidden_hooks import HiddenHook
 from lightning_sgd.functional.layers import is_linear
 from lightning_sgd.functional.optim.mass import mass_coefficients
 from lightning_sgd.functional.spectra.rank_bounds import (

@@ -76,7 +76,7 @@ class CollapseJudge:
                 self.verdict.streaks[mode].uses_running_statistics = settled_at is not None
             else:
                 self._end_streak(mode)
-        if check.variation is not None:
+        if check.outcome is not Outcome.EQUAL_INPUTS:
             self._note_ranks(mode, observation)
         if check.outcome is Outcome.VARYING:
             # Without noise and running statistics, both modes compute the same function.

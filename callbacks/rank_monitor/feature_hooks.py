@@ -16,13 +16,13 @@ from torch import Tensor, nn
 from torch.nn.utils.rnn import PackedSequence
 
 from lightning_sgd._capture.torch_internals import is_in_backward, is_transformed, without_modes
+from lightning_sgd._lightning.hidden_hooks import HiddenHook
 from lightning_sgd._tensors.batches import children
 from lightning_sgd._tensors.compiler import (
     CompilationCallbacks,
     may_recompile_with_hook,
     never_compiled,
 )
-from lightning_sgd.callbacks.rank_monitor.hidden_hooks import HiddenHook
 from lightning_sgd.callbacks.rank_monitor.layers import Layer, is_readable
 from lightning_sgd.functional.layers import is_scripted
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import isfinite
 from statistics import fmean
 from typing import Any, NamedTuple
 
@@ -101,7 +102,7 @@ class FeatureMonitor:
         )
         is_chosen = batch_idx.bit_count() <= 1 or batch_idx + 1 == sizes[0]
         if self._needs_samples and is_chosen:
-            self.tracker.begin_validation_batch(trainer, batch, batch_idx)
+            self.tracker.begin_validation_batch(trainer, batch)
 
     def end_validation_batch(self, trainer: Trainer) -> None:
         """Judge a validation batch, if it was observed."""
@@ -129,7 +130,8 @@ class FeatureMonitor:
             if log_layers:
                 values |= {f"rank/{key}/{name}": x for name, x in known.items()}
         for output in self.tracker.verdict.ranks.get(Mode.TRAINING, ()):
-            values[f"rank/output_rank/{output.module}"] = output.rank
+            if isfinite(output.rank):
+                values[f"rank/output_rank/{output.module}"] = output.rank
             values[f"rank/output_width/{output.module}"] = float(output.width)
         return values
 

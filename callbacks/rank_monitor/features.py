@@ -108,7 +108,7 @@ class FeatureTracker:
         """Summarize a training step, and return the layers that showed no input; ``None`` if it gave no rows."""
         return self.observer.end(Mode.TRAINING, partial(self._add_training_batch, step))
 
-    def begin_validation_batch(self, trainer: Trainer, batch: Any, batch_idx: int) -> None:
+    def begin_validation_batch(self, trainer: Trainer, batch: Any) -> None:
         """Observe the next validation step, whose batch is one of the first loader."""
 
         def make_readers() -> Readers:
@@ -116,14 +116,16 @@ class FeatureTracker:
             reader = self._variation_reader(trainer, Mode.VALIDATION, batch, picker)
             return Readers(variation=reader)
 
-        if batch_idx == 0:
-            self._unmixed = None
         if trainer.is_global_zero:
             self.observer.begin(trainer, Mode.VALIDATION, make_readers)
 
     def end_validation_batch(self, trainer: Trainer) -> bool | None:
         """Judge a validation step, and return whether that takes other samples; ``None`` if it was not observed."""
         return self.observer.end(Mode.VALIDATION, partial(self._add_validation_batch, trainer))
+
+    def end_validation(self) -> None:
+        """Release the batches that later ones were compared with."""
+        self._unmixed = None
 
     # Results.
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping
-from math import isfinite
 from typing import NamedTuple
 
 import torch
@@ -141,13 +140,12 @@ class OutputReader:
         return {k: x for k, x in readings.items() if not (x.is_zero and k in self._may_be_losses)}
 
     def ranks(self) -> dict[str, OutputRank]:
-        """Return the ranks of the finite outputs by layer; wait for the device first."""
+        """Return the ranks of the outputs by layer; wait for the device first."""
         ranks = {}
         for layer, (module, rows, width) in self._samples.items():
             rank, _ = rank_and_variation(rows)
-            if isfinite(rank):
-                has_one_top_unit = len(rows.argmax(1).unique()) == 1
-                ranks[layer] = OutputRank(module, rank, width, len(rows), has_one_top_unit)
+            has_one_top_unit = len(rows.argmax(1).unique()) == 1
+            ranks[layer] = OutputRank(module, rank, width, len(rows), has_one_top_unit)
         return ranks
 
     def _read_layer(self, name: str, source: _Source, x: Tensor) -> None:

@@ -333,6 +333,7 @@ class RankMonitor(Monitor):
 
     def on_validation_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Report a collapse, before ``EarlyStopping`` reads the metrics."""
+        self._feature_monitor.tracker.end_validation()
         if self._reads_features and trainer.state.fn == "fit" and not trainer.sanity_checking:
             self._warn_of_collapse(trainer, pl_module)
             # Lightning counts the batch before a validation only after it.
@@ -371,6 +372,7 @@ class RankMonitor(Monitor):
     ) -> None:
         """Remove hooks from the modules."""
         self._feature_monitor.tracker.observer.cancel()
+        self._feature_monitor.tracker.end_validation()
         if self.bound is not None:
             self.bound.remove_hooks()
 

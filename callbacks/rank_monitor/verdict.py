@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import asdict, dataclass, field
 from enum import Enum
+from math import isnan
 from typing import Any, NamedTuple
 
 from lightning_sgd.callbacks.rank_monitor.summaries import MIN_ROWS
@@ -60,6 +61,7 @@ class OutputRank(NamedTuple):
 
     Attributes:
         module: The name of the layer's module.
+        rank: NaN if the output is not finite.
         width: The number of units.
         num_rows: The number of samples, tokens or pixels that were compared.
         has_one_top_unit: Whether the same unit is the largest in all rows.
@@ -81,6 +83,8 @@ class OutputRank(NamedTuple):
     @property
     def is_low(self) -> bool:
         """Whether few of many dimensions are in use; logits need no more, as long as they predict different classes."""
+        if isnan(self.rank):
+            return False
         if Use(self.use) is Use.LABELS and not self.has_one_top_unit:
             return False
         few = min(self.width / 8, self.num_rows / 4, FEW_DIMENSIONS)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import math
+import weakref
 from functools import partial
 
 import pytest
@@ -276,6 +278,14 @@ def test_the_rank_of_an_output_is_logged_and_judged(tmp_path, rank, code):
         }
 
 
+@pytest.mark.filterwarnings("ignore:RankMonitor found that training diverged")
+def test_an_output_that_is_not_finite_gets_no_rank(tmp_path):
+    diverges = at_step(7, lambda net: net[2].weight.fill_(torch.nan))
+    values = fit(tmp_path, Model(mlp, lr=0.0), loader(), watch(every_n_steps=6), [diverges])
+    assert "output_rank/net.4" in values[6]
+    assert "output_rank/net.4" not in values[12]
+
+
 def test_each_last_layer_has_a_rank_and_a_very_wide_one_is_sampled(tmp_path):
     def build():
         return nn.ModuleList([embedding(2), embedding(5, width=10_000)])
@@ -421,6 +431,22 @@ def test_a_validation_of_one_class_gives_no_warning(tmp_path, dropout, has_label
         tmp_path, Classifier(dropout), data, at_step(3, sharpen), val=val, limit_val_batches=2
     )
     assert (finding.severity, max(counts), num_warnings) == ("info", 0, 0)
+
+
+def test_no_validation_batch_outlives_its_validation(tmp_path):
+    def keep(_trainer, _module, batch, *_):
+        storages.append(weakref.ref(batch[1].untyped_storage()))
+
+    def count(*_):
+        gc.collect()
+        num_alive.append(sum(each() is not None for each in storages))
+
+    storages, num_alive = [], []
+    notes = LambdaCallback(on_validation_batch_start=keep, on_train_epoch_start=count)
+    data, val = classes(is_sorted=False), classes(is_sorted=True)
+    judge(tmp_path, Classifier(0.1), data, at_step(3, sharpen), notes, val=val, limit_val_batches=2)
+    assert len(storages) >= 8
+    assert num_alive == [0] * 4
 
 
 def test_training_batches_of_one_class_give_no_warning(tmp_path):
