@@ -49,7 +49,7 @@ def test_a_card_quotes_what_its_command_prints(line, quote, tmp_path, monkeypatc
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "argv", [program])
-    monkeypatch.setattr("lightning_sgd._run.log.rank_zero_info", keep)
+    monkeypatch.setattr("lightning_sgd._run.run.rank_zero_info", keep)
     monkeypatch.setattr("lightning_sgd.callbacks._monitoring.figures._rendered", lambda *_: b"")
     if program == "python":
         runpy.run_path(*words, run_name="__main__")

@@ -8,14 +8,14 @@ import warnings
 import pytest
 from lightning.fabric.utilities.cloud_io import get_filesystem
 from lightning.pytorch import Trainer
+from lightning.pytorch.callbacks import LambdaCallback
 from lightning.pytorch.demos.boring_classes import BoringModel
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
-from support.training import trainer
 
 from lightning_sgd import CommunicationMonitor, RankMonitor
 from lightning_sgd._run.finding import result
 from lightning_sgd._run.instances import Instance
-from lightning_sgd._run.log import announce_end
+from lightning_sgd._run.run import Run
 
 QUIET = {
     "max_steps": 2,
@@ -178,7 +178,10 @@ def test_a_figure_that_cannot_be_drawn_ends_no_training(tmp_path, monkeypatch):
 
 
 def test_findings_stand_beside_the_events_of_tensorboard(tmp_path):
+    def speak(trainer, _):
+        Run.of(trainer).announce_end(Instance("Monitor"), [result("found")])
+
     logger = TensorBoardLogger(tmp_path, name="", version="")
-    announce_end(trainer(tmp_path, logger=logger), Instance("Monitor"), [result("found")])
+    fit(tmp_path, logger, callbacks=[LambdaCallback(on_fit_start=speak)])
     found = json.loads((tmp_path / "findings.json").read_text())
     assert found["plugins"] == {"Monitor": {"end": "found"}}

@@ -9,10 +9,9 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from lightning.pytorch import Trainer
 
-from lightning_sgd._run.earlier_results import save_result
 from lightning_sgd._run.folders import is_remote, log_folder
 from lightning_sgd._run.instances import numbered_key
-from lightning_sgd._run.log import record_figure, reporting, upload
+from lightning_sgd._run.run import Run
 from lightning_sgd._run.trackers import Picture
 from lightning_sgd.callbacks._monitoring.layer_names import shorten_names
 
@@ -86,7 +85,7 @@ def publish_if_possible(
         return f" No {word}: pip install 'lightning-sgd[report]'."
     key = numbered_key(key, suffix)
     said = f" No {word}: see the warning."
-    with reporting(trainer, f"The {word} {key} was not drawn"):
+    with Run.of(trainer).reporting(f"The {word} {key} was not drawn"):
         from matplotlib import rc_context
 
         # Finding a place for each title measures all ticks, and none of these axes has any at the top.
@@ -110,15 +109,16 @@ def publish(
     _fix_layout(figure)
     png = _rendered(figure, "png")
     svg = _rendered(figure, "svg")
+    run = Run.of(trainer)
     path = None
-    with reporting(trainer, f"{stem}.png and {stem}.svg cannot be written to {folder}"):
-        path = save_result(trainer, folder, f"{stem}.png", png)
-        record_figure(trainer, key, save_result(trainer, folder, f"{stem}.svg", svg))
+    with run.reporting(f"{stem}.png and {stem}.svg cannot be written to {folder}"):
+        path = run.folder(folder).save(f"{stem}.png", png)
+        run.record_figure(key, run.folder(folder).save(f"{stem}.svg", svg))
     if not shows_samples:
         picture = Picture(figure, png, None if is_remote(folder) else path)
-        upload(trainer, lambda tracker: tracker.add_file(f"{stem}.png", png))
-        upload(trainer, lambda tracker: tracker.add_file(f"{stem}.svg", svg))
-        upload(trainer, lambda tracker: tracker.add_picture(key, picture))
+        run.upload_file(f"{stem}.png", png)
+        run.upload_file(f"{stem}.svg", svg)
+        run.upload(lambda tracker: tracker.add_picture(key, picture))
     return path
 
 

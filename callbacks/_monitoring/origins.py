@@ -15,8 +15,8 @@ from torch.utils.data import Dataset, Subset
 
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._run.finding import Finding, with_caveat, with_details
-from lightning_sgd._run.log import reporting
 from lightning_sgd._run.random_states import random_states_kept
+from lightning_sgd._run.run import Run
 from lightning_sgd.callbacks._monitoring.module_state import module_state_kept, training_devices
 
 _NUM_PROBES = _MAX_DEPTH = 8
@@ -59,7 +59,7 @@ def origins_in(trainer: Trainer, indices: Tensor) -> Origins:
     """Trace samples of the training data set, which may have been replaced since they were scored."""
     dataset = getattr(trainer.train_dataloader, "dataset", None)
     origins = Origins(torch.full_like(indices, -1), True, (), None)
-    with reporting(trainer, "Samples cannot be traced to the whole data set"):
+    with Run.of(trainer).reporting("Samples cannot be traced to the whole data set"):
         is_known = isinstance(dataset, Sized) and int(indices.max()) < len(dataset)
         with loading(trainer):
             origins = origins_of(dataset if is_known else None, indices)

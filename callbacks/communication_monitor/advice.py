@@ -20,7 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 from lightning_sgd._planning.plans import Plan, Training, choose_plan, measured_inputs
 from lightning_sgd._planning.round_costs import MAX_REPLICAS, loss_range
 from lightning_sgd._run.finding import Finding, with_caveat, with_details
-from lightning_sgd._run.log import record_measurements
+from lightning_sgd._run.run import Run
 from lightning_sgd._tensors._rendezvous import collective
 from lightning_sgd._tensors.distributed import gather_numbers, reduce_max
 from lightning_sgd.callbacks.communication_monitor.rank_table import mean_row
@@ -78,7 +78,7 @@ def advise(trainer: Trainer, clock: StepClock, ranks: list[StepTimes], batch_siz
         return with_caveat(measured, f"No advice, because the links were not measured: {error}.")
     if is_ddp:
         run["ddp_waiting"] = max(times.seconds - compute, 1e-9)  # 0 would mean unknown
-    record_measurements(trainer, "monitor", run)
+    Run.of(trainer).record_measurements("monitor", run)
     inputs = measured_inputs(run, str(strategy.root_device))
     if run["needs_sharding"] or not {"bandwidth", "step_time", "parameters"} <= set(inputs):
         return measured

@@ -18,9 +18,9 @@ from lightning_sgd._inputs.validation import expect
 from lightning_sgd._run._message import detail
 from lightning_sgd._run.finding import Finding, with_advice, with_details
 from lightning_sgd._run.folders import log_folder
-from lightning_sgd._run.log import publish_file, reporting
 from lightning_sgd._run.metric_keys import under_duplicate_keys
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
+from lightning_sgd._run.run import Run
 from lightning_sgd._system.terminal import printable
 from lightning_sgd._tensors.distributed import gather_numbers, gather_texts
 from lightning_sgd._tensors.samples import batch_size_of
@@ -390,9 +390,11 @@ class CommunicationMonitor(Monitor):
             return ""
         said = " No table: see the warning."
         name = f"communication{self._instance(trainer).suffix}.md"
-        with reporting(trainer, f"{name} cannot be written to {folder}"):
+        run = Run.of(trainer)
+        with run.reporting(f"{name} cannot be written to {folder}"):
             table = f"{self.table()}\n".encode()
-            said = f" Table: {publish_file(trainer, folder, name, table)}"
+            run.upload_file(name, table)
+            said = f" Table: {run.folder(folder).save(name, table)}"
         return said  # noqa: RET504  # the block before may end early
 
     def table(self) -> str:

@@ -10,7 +10,7 @@ from lightning.pytorch import Trainer
 
 from lightning_sgd._capture.row_values import as_array
 from lightning_sgd._run.finding import Finding, sentences
-from lightning_sgd._run.log import reporting
+from lightning_sgd._run.run import Run
 from lightning_sgd._tensors.batches import leaves
 from lightning_sgd.callbacks._monitoring.origins import Samples, describe_classes, loading
 from lightning_sgd.callbacks.hard_sample_monitor.table import SampleTable
@@ -25,7 +25,7 @@ def failed_samples(trainer: Trainer, table: SampleTable) -> tuple[list[int], boo
     """Return the samples whose loss was not finite, and whether their data show why, as batch norm spreads NaN."""
     suspects, corrupt = table.suspects(), []
     loader: Any = trainer.train_dataloader
-    with reporting(trainer, "Samples cannot be checked for NaN"), loading(trainer):
+    with Run.of(trainer).reporting("Samples cannot be checked for NaN"), loading(trainer):
         corrupt = [index for index in suspects if _has_nan(loader.dataset[index])]
     return corrupt or suspects, bool(corrupt)
 

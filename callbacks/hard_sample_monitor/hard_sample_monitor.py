@@ -17,6 +17,7 @@ from lightning_sgd._inputs.validation import warn_at_user_line, warn_no_effect
 from lightning_sgd._lightning.signals import is_requeueing
 from lightning_sgd._run._message import detail
 from lightning_sgd._run.finding import Finding, with_caveat, with_details
+from lightning_sgd._run.run import Run
 from lightning_sgd._tensors.batches import map_leaves
 from lightning_sgd._tensors.distributed import gather_numbers
 from lightning_sgd.callbacks._monitoring.messages import idle_finding
@@ -147,7 +148,7 @@ class HardSampleMonitor(Monitor):
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Check the data, and print the start message."""
         self._check_data(trainer)
-        self._share_folder(trainer)
+        Run.of(trainer).share_folder()
         if self._capture is not None:
             self._capture.listener.checks.history = deepcopy(self._loss_history)
         super().on_train_start(trainer, pl_module)

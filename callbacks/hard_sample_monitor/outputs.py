@@ -16,9 +16,8 @@ from lightning.pytorch import Trainer
 from torch import Tensor
 
 from lightning_sgd._capture.row_values import as_array
-from lightning_sgd._run.earlier_results import new_result, save_result
 from lightning_sgd._run.folders import log_folder, path_of
-from lightning_sgd._run.log import reporting, upload
+from lightning_sgd._run.run import Run
 from lightning_sgd._run.shared_scores import send_scores
 from lightning_sgd._system.run_files import HARD_SAMPLES
 from lightning_sgd._system.terminal import printable
@@ -64,21 +63,22 @@ def publish(trainer: Trainer, table: SampleTable, save_figure: bool, suffix: str
     stem = STEM + suffix
     samples: list[Sample] = []
     if trainer.is_global_zero:
+        run = Run.of(trainer)
         origins = origins_in(trainer, torch.arange(len(table.counts), device="cpu"))
         first, _ = failed_samples(trainer, table)
-        with reporting(trainer, f"{stem}.csv and {stem}.pt cannot be written to {folder}"):
-            with new_result(trainer, folder, f"{stem}.csv") as part:
+        with run.reporting(f"{stem}.csv and {stem}.pt cannot be written to {folder}"):
+            with run.folder(folder).new_file(f"{stem}.csv") as part:
                 _write_table(table, part, origins, first)
-            with new_result(trainer, folder, f"{stem}.pt") as part, part.open("wb") as file:
+            with run.folder(folder).new_file(f"{stem}.pt") as part, part.open("wb") as file:
                 torch.save(_columns(table, origins), file)
             scores = path_of(folder, f"{stem}.csv")
             said = f" All scores: {scores}"
-            upload(trainer, partial(send_scores, scores, stem))
-        with reporting(trainer, "The hardest samples cannot be shown"):
+            run.upload(partial(send_scores, scores, stem))
+        with run.reporting("The hardest samples cannot be shown"):
             samples = _hardest(trainer, table, origins, first)
             rows = [[_index(x), f"{x.score:.3g}", x.label, x.prediction, x.text] for x in samples]
             name = HARD_SAMPLES.format(suffix=suffix)
-            save_result(trainer, folder, name, json.dumps(rows).encode())
+            run.folder(folder).save(name, json.dumps(rows).encode())
     images = [sample for sample in samples if sample.image is not None]
     # Only rank 0 knows whether there are images, and publishing is a collective.
     if save_figure and reduce_max(trainer, [len(images)])[0]:

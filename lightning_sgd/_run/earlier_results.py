@@ -8,22 +8,22 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path, PurePath
 from typing import TYPE_CHECKING
-from weakref import WeakKeyDictionary
 
 from lightning.fabric.utilities.cloud_io import get_filesystem
 from lightning.pytorch.utilities import rank_zero_info
 
 from lightning_sgd._run.folders import file_names, is_remote, new_file, path_of, read_file
-from lightning_sgd._system.run_files import FINDINGS, RESULTS
+from lightning_sgd._run.shared_scores import send_scores
+from lightning_sgd._system.run_files import FINDINGS, RESULTS, SCORES
 
 if TYPE_CHECKING:
-    from lightning.pytorch import Trainer
+    from lightning_sgd._run.trackers import Tracker
 
 PREFIX = "earlier_"
 
 
 class EarlierResults:
-    """What a new run has moved out of its way in one folder.
+    """A folder that a new run writes to, and what it has moved out of its way there.
 
     Attributes:
         target: The numbered folder; empty while nothing has been moved.
@@ -35,6 +35,23 @@ class EarlierResults:
         self.target = ""
         self.has_told = False
         self._own_names: set[str] = set()
+
+    @contextmanager
+    def new_file(self, name: str) -> Iterator[Path]:
+        """Yield a temporary path, which becomes a file of this run. Only then is that of an earlier run moved."""
+        with new_file(self.folder, name) as part:
+            yield part
+            if name == FINDINGS:  # nothing else lists the figures
+                self.keep_run([name])
+            else:
+                self.keep([name])
+        self.tell()
+
+    def save(self, name: str, content: bytes) -> str:
+        """Write a file of this run, and return its path."""
+        with self.new_file(name) as part:
+            part.write_bytes(content)
+        return path_of(self.folder, name)
 
     def keep(self, names: Collection[str]) -> None:
         """Move these files, unless the new run has written them. From now on, their names belong to it."""
@@ -66,44 +83,19 @@ class EarlierResults:
         return names
 
 
-# Not an attribute of the trainer, which is pickled for `spawn`.
-_BY_TRAINER: WeakKeyDictionary[Trainer, dict[str, EarlierResults]] = WeakKeyDictionary()
-
-
-def earlier_results(trainer: Trainer, folder: str) -> EarlierResults:
-    """Return what the current ``fit`` has moved in a folder."""
-    folder = folder.rstrip("/") if is_remote(folder) else str(Path(folder))
-    return _BY_TRAINER.setdefault(trainer, {}).setdefault(folder, EarlierResults(folder))
-
-
-def all_earlier_results(trainer: Trainer) -> list[EarlierResults]:
-    """Return the folders in which the current ``fit`` has moved something."""
-    return [each for each in _BY_TRAINER.get(trainer, {}).values() if each.target]
-
-
-def disown_results(trainer: Trainer) -> None:
-    """From now on, treat the files that this trainer has written as those of an earlier run."""
-    _BY_TRAINER.pop(trainer, None)
-
-
-@contextmanager
-def new_result(trainer: Trainer, folder: str, name: str) -> Iterator[Path]:
-    """Yield a temporary path, which becomes a file of this run. Only then is that of an earlier run moved."""
-    earlier = earlier_results(trainer, folder)
-    with new_file(folder, name) as part:
-        yield part
-        if name == FINDINGS:  # nothing else lists the figures
-            earlier.keep_run([name])
-        else:
-            earlier.keep([name])
-    earlier.tell()
-
-
-def save_result(trainer: Trainer, folder: str, name: str, content: bytes) -> str:
-    """Write a file of this run, and return its path."""
-    with new_result(trainer, folder, name) as part:
-        part.write_bytes(content)
-    return path_of(folder, name)
+def send_earlier_results(folder: str, tracker: Tracker) -> None:
+    """Give a tracker the findings and scores in a numbered folder again, under new names, if they are of its run."""
+    names = file_names(folder)
+    if not tracker.run_name or FINDINGS not in names:
+        return
+    findings = read_file(folder, FINDINGS)
+    # The folder of a CSV logger may have held another run of the tracker.
+    if tracker.run_name not in json.loads(findings).get("trackers", ()):
+        return
+    prefix = Path(folder).name
+    tracker.add_file(f"{prefix}_{FINDINGS}", findings)
+    for name in filter(SCORES.fullmatch, names):
+        send_scores(path_of(folder, name), f"{prefix}_{Path(name).stem}", tracker)
 
 
 def numbered_folders(folder: str) -> list[str]:

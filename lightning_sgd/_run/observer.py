@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from typing import Any
-from weakref import WeakValueDictionary
 
 import torch
 from lightning.pytorch import Callback, Trainer
@@ -15,24 +14,24 @@ from torch import Tensor, nn
 from lightning_sgd._lightning.loops import hook_name, watch_hooks
 from lightning_sgd._lightning.namespaces import KNOWN_PACKAGES, is_instance
 from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._run.run import Run
 from lightning_sgd._tensors.batches import clone_batch, leaves
 
 TRAIN, VALIDATION = "on_train_batch_start", "on_validation_batch_start"
 
-# By `id` of the trainer. Only its patches keep an observer alive.
-_OBSERVERS: WeakValueDictionary[int, StepObserver] = WeakValueDictionary()
-
 
 def observe(trainer: Trainer, preprocessing: Iterable[str] = ()) -> StepObserver:
     """Return the observer of this ``fit``, from ``on_fit_start`` on, and tell it a resumed run's ``preprocessing``."""
-    observer = observer_of(trainer) or _OBSERVERS.setdefault(id(trainer), StepObserver(trainer))
-    observer.preprocessing.update(preprocessing)
-    return observer
+    run = Run.of(trainer)
+    if run.observer is None:
+        run.observer = StepObserver(trainer, run.patches)
+    run.observer.preprocessing.update(preprocessing)
+    return run.observer
 
 
 def observer_of(trainer: Trainer | None) -> StepObserver | None:
     """Return the observer of this ``fit``, if a plug-in has started one."""
-    return _OBSERVERS.get(id(trainer))
+    return None if trainer is None else Run.of(trainer).observer
 
 
 class StepObserver:
@@ -47,7 +46,7 @@ class StepObserver:
         requests: Functions to call once, when all hooks have prepared the next training batch.
     """
 
-    def __init__(self, trainer: Trainer) -> None:
+    def __init__(self, trainer: Trainer, patches: Patches) -> None:
         self.preprocessing: set[str] = set()
         self.modes: dict[nn.Module, bool] = {}
         self.requests: list[Callable[[], None]] = []
@@ -56,12 +55,10 @@ class StepObserver:
         self._waiting: list[str] = []  # hooks that the current batch has yet to pass
         self._has_changed: Callable[[], bool] = bool
         self._batch: Any = None
-        self._patches = Patches()
         if self.user_hooks(TRAIN) or self.user_hooks(VALIDATION):
-            watch_hooks(trainer, self._patches, self._begin_batch, self._after_hook)
+            watch_hooks(trainer, patches, self._begin_batch, self._after_hook)
         # Lightning calls the strategy's hook after those of all callbacks and of the module.
-        self._patches.wrap(trainer.strategy, TRAIN, self._before_step)
-        self._patches.wrap(trainer.strategy, "teardown", self._stop)
+        patches.wrap(trainer.strategy, TRAIN, self._before_step)
 
     def user_hooks(self, hook: str) -> list[Any]:
         """Return the callbacks and the module whose hook is the user's code, in the order of their calls."""
@@ -121,11 +118,6 @@ class StepObserver:
         while self.requests:
             self.requests.pop(0)()
         original(*args)
-
-    def _stop(self, teardown: Callable[[], None]) -> None:
-        self._patches.remove()
-        del _OBSERVERS[id(self._trainer)]
-        teardown()
 
 
 def _detector(batch: Any, module: nn.Module, by_value: bool) -> Callable[[], bool]:

@@ -3,37 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import asdict
 from fnmatch import fnmatchcase
-from functools import partial
 from itertools import takewhile
 from multiprocessing.context import get_spawning_popen
-from pathlib import Path
 from typing import Any, ClassVar, cast
 
 from lightning.pytorch import Trainer
 from lightning.pytorch.utilities import rank_zero_info
 
 from lightning_sgd._inputs.validation import warn_at_user_line
-from lightning_sgd._lightning.run_end import watch_end
-from lightning_sgd._run._message import closing_lines
-from lightning_sgd._run.failure import print_on_any_rank, within_time
 from lightning_sgd._run.finding import Finding, by_severity, full_text
 from lightning_sgd._run.instances import Instance, numbered_key
-from lightning_sgd._run.log import (
-    announce_end,
-    announce_start,
-    begin_fit,
-    keep_metrics,
-    record_folders,
-    record_outcome,
-    record_warnings,
-    reporting,
-)
-from lightning_sgd._run.rank_findings import leave_findings, left_findings, merged
+from lightning_sgd._run.log import keep_metrics
+from lightning_sgd._run.rank_findings import merged
+from lightning_sgd._run.run import Run
 from lightning_sgd._run.worker_results import WorkerResults
-from lightning_sgd._tensors.distributed import gather_texts
 
 
 class FindingStore:
@@ -52,7 +37,7 @@ class FindingStore:
     def write(self, trainer: Trainer, findings: Sequence[Finding]) -> None:
         """Replace the findings, here and in the main process of this node."""
         self._findings = by_severity(findings)
-        with reporting(trainer, "Findings cannot be passed to the main process"):
+        with Run.of(trainer).reporting("Findings cannot be passed to the main process"):
             self._worker_results.take()  # of an earlier fit, if nobody has read them
             if trainer.local_rank == 0:
                 self._worker_results.leave({"findings": list(map(asdict, self._findings))})
@@ -80,8 +65,6 @@ class Reporter:
     """Whether it has printed its start message, and not yet its closing one."""
     _early_warnings: Sequence[Finding] = ()
     """Those that were stored when they were found. The closing findings replace them."""
-    _rank_folder = ""
-    """Where ranks leave :meth:`_findings_of_rank`; empty if the run has no folder, or one rank."""
 
     @property
     def findings(self) -> tuple[Finding, ...]:
@@ -97,12 +80,11 @@ class Reporter:
 
     def _clear_findings(self, trainer: Trainer) -> None:
         """Forget the last run, when a ``fit`` begins."""
-        begin_fit(trainer)
+        Run.of(trainer)
         self._finding_store.write(trainer, ())
         self._own_keys = None
         self._is_running = False
         self._early_warnings = ()
-        watch_end(trainer, _end_run)
 
     def _announce_start(
         self,
@@ -117,8 +99,8 @@ class Reporter:
         warnings = self._early_warnings
         self._finding_store.write(trainer, [*advice, *warnings])
         instance = self._instance(trainer)
-        announce_start(
-            trainer, instance, message, advice=advice, warnings=warnings, is_custom=is_custom
+        Run.of(trainer).announce_start(
+            instance, message, advice=advice, warnings=warnings, is_custom=is_custom
         )
 
     def _warn_now(self, trainer: Trainer, finding: Finding) -> None:
@@ -146,7 +128,7 @@ class Reporter:
         findings = [*self._lasting_findings(), *warnings]
         self._early_warnings = tuple(warnings)
         self._finding_store.write(trainer, findings)
-        record_warnings(trainer, self._instance(trainer), findings)
+        Run.of(trainer).record_warnings(self._instance(trainer), findings)
 
     def _lasting_findings(self) -> list[Finding]:
         return [each for each in self._finding_store.read() if each not in self._early_warnings]
@@ -156,14 +138,24 @@ class Reporter:
         return []
 
     def _findings_of_rank(self, trainer: Trainer) -> list[Finding]:  # noqa: ARG002  # for subclasses
-        """Return on each rank what only it had seen before an exception; see :meth:`_share_folder`."""
+        """Return on each rank what only it had seen before an exception; see ``Run.share_folder``."""
         return []
 
-    def _share_folder(self, trainer: Trainer) -> None:
-        """Tell all ranks where to leave :meth:`_findings_of_rank`, while they can communicate; a collective."""
-        folders = record_folders(trainer) if trainer.world_size > 1 else []
-        own = str(Path(folders[0]).absolute()) if folders else ""
-        self._rank_folder = gather_texts(trainer, own)[0]
+    def _report_failure(self, trainer: Trainer) -> None:
+        """Report what was measured before an exception, unless the closing message has done so."""
+        if not self._is_running:
+            return
+        run = Run.of(trainer)
+        name = self._instance(trainer).name
+        with run.reporting(f"{name} has no closing findings"):
+            if trainer.is_global_zero:
+                findings = self._findings_so_far(trainer) + self._findings_of_rank(trainer)
+                findings = merged(findings + run.findings_of_other_ranks(name))
+                if findings := [each for each in findings if _is_worth_telling(trainer, each)]:
+                    report_findings(trainer, self, findings)
+            elif findings := self._findings_of_rank(trainer):
+                self._finding_store.write(trainer, findings)
+                run.announce_for_rank(name, findings)
 
     def _instance(self, trainer: Trainer) -> Instance:
         """Return the names under which its results are stored."""
@@ -239,55 +231,13 @@ def report_findings(
     plugin._is_running = not closes
     plugin._finding_store.write(trainer, [*findings, *advice])
     instance = plugin._instance(trainer)
-    announce_end(trainer, instance, findings, advice=advice, overhead=overhead, files=files)
-
-
-def _end_run(trainer: Trainer, error: BaseException | None) -> None:
-    if error is None:
-        record_outcome(trainer, None)
-    elif trainer.is_global_zero:
-        within_time(partial(_report_failed_run, trainer, error))
-    else:
-        within_time(partial(_report_failed_rank, trainer))
-
-
-def _report_failed_run(trainer: Trainer, error: BaseException) -> None:
-    for plugin in _running_plugins(trainer):
-        name = plugin._instance(trainer).name
-        # A filter may turn the warning into an error, which must not cost the others their findings.
-        with suppress(Warning), reporting(trainer, f"{name} has no closing findings"):
-            findings = plugin._findings_so_far(trainer) + plugin._findings_of_rank(trainer)
-            if plugin._rank_folder:
-                findings += left_findings(Path(plugin._rank_folder), name)
-            if findings := [x for x in merged(findings) if _is_worth_telling(trainer, x)]:
-                report_findings(trainer, plugin, findings)
-    record_outcome(trainer, error)
+    Run.of(trainer).announce_end(instance, findings, advice=advice, overhead=overhead, files=files)
 
 
 def _is_worth_telling(trainer: Trainer, finding: Finding) -> bool:
     """Keep the lines above a traceback free of plug-ins that have nothing to say."""
     has_result = trainer.global_step > 0 and finding.code != "not_measured"
     return has_result or finding.severity == "warning"
-
-
-def _report_failed_rank(trainer: Trainer) -> None:
-    found = {}
-    folder = ""
-    for plugin in _running_plugins(trainer):
-        if findings := plugin._findings_of_rank(trainer):
-            name = plugin._instance(trainer).name
-            found[name] = findings
-            folder = plugin._rank_folder
-            plugin._finding_store.write(trainer, findings)
-            print_on_any_rank("\n".join(closing_lines(name, findings)))
-    if folder:
-        with reporting(trainer, f"The findings of this rank cannot be written to {folder}"):
-            leave_findings(Path(folder), trainer.global_rank, found)
-
-
-def _running_plugins(trainer: Trainer) -> list[Reporter]:
-    plugins = *trainer.callbacks, trainer.strategy  # type: ignore[attr-defined]  # set by a connector
-    return [each for each in plugins if isinstance(each, Reporter) and each._is_running]
 
 
 def has_override(plugin: object, *names: str) -> bool:

@@ -16,7 +16,6 @@ from lightning.pytorch.utilities import rank_zero_info
 from lightning_sgd._lightning.modules import logger_prefix
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._run.checks import about_folder, default_folder
-from lightning_sgd._run.earlier_results import earlier_results
 from lightning_sgd._run.folders import (
     FILE_LOGGERS,
     file_names,
@@ -25,6 +24,7 @@ from lightning_sgd._run.folders import (
     read_file,
     save_file,
 )
+from lightning_sgd._run.run import Run
 from lightning_sgd._system.run_files import CONFIG, METRICS, NUMBERED_CONFIG, config_number
 
 HEADER = b"# lightning.pytorch=="
@@ -79,7 +79,7 @@ class SaveSettings(SaveConfigCallback):
         text = self.parser.dump(self.config, skip_none=False)
         content = text.encode(locale.getpreferredencoding(False))  # as the parser reads it
         reserved = [name for name in existing if self._belongs_to_user(folder, name)]
-        earlier = earlier_results(trainer, folder)
+        earlier = Run.of(trainer).folder(folder)
         earlier.keep(existing.keys() - reserved)
         if not reserved:
             save_file(folder, CONFIG, content)

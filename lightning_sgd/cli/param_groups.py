@@ -20,7 +20,7 @@ from lightning_sgd._lightning.namespaces import is_overridden
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._run._message import detail
 from lightning_sgd._run.instances import Instance
-from lightning_sgd._run.log import announce_start
+from lightning_sgd._run.run import Run
 from lightning_sgd.optimizers import param_groups
 
 if TYPE_CHECKING:
@@ -111,7 +111,7 @@ class _Recipe:
         if not self._built or list(map(id, model.parameters())) != list(map(id, self._params)):
             self.build(model)
         if self._sentence:
-            announce_start(model.trainer, Instance("param_groups"), self._sentence)
+            Run.of(model.trainer).announce_start(Instance("param_groups"), self._sentence)
         return self.hand_over(model, **self._built)
 
     def build(self, model: LightningModule) -> None:

@@ -20,12 +20,7 @@ from lightning.pytorch.loggers import CSVLogger
 from lightning_sgd._lightning.loops import saved_num_stepped_batches
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
-from lightning_sgd._run.earlier_results import (
-    EarlierResults,
-    all_earlier_results,
-    earlier_results,
-    numbered_folders,
-)
+from lightning_sgd._run.earlier_results import EarlierResults, numbered_folders
 from lightning_sgd._run.folders import (
     FILE_LOGGERS,
     file_names,
@@ -35,6 +30,7 @@ from lightning_sgd._run.folders import (
     save_file,
     tracker_folder,
 )
+from lightning_sgd._run.run import Run
 from lightning_sgd._system.run_files import (
     EVENTS,
     FINDINGS,
@@ -68,7 +64,7 @@ class Restarts(Callback):
         folders = [tracker_folder(trainer), *(each.log_dir for each in _file_loggers(trainer))]
         self._folders = list(filter(None, folders))
         for folder in self._folders:
-            earlier_results(trainer, folder).keep_run([FINDINGS, RUN_ID])
+            Run.of(trainer).folder(folder).keep_run([FINDINGS, RUN_ID])
         self._write_id()
 
     def on_save_checkpoint(
@@ -93,7 +89,7 @@ class Restarts(Callback):
         self._has_resumed = True
         run_id = checkpoint.get(RUN_ID_KEY)
         num_steps = saved_num_stepped_batches(checkpoint)
-        places = [earlier_results(trainer, folder) for folder in self._folders]
+        places = [Run.of(trainer).folder(folder) for folder in self._folders]
         sources = {each: found for each in places if (found := _find_run(each.folder, run_id))}
         if not (sources and num_steps):
             return
@@ -116,7 +112,7 @@ class Restarts(Callback):
 
     def on_exception(self, trainer: Trainer, *_: Any) -> None:
         """Say so also if the run fails earlier."""
-        for earlier in all_earlier_results(trainer):
+        for earlier in Run.of(trainer).moved_results():
             earlier.tell()
 
     def _write_id(self) -> None:
@@ -145,7 +141,7 @@ def _move_logs_after(setup_environment: Callable[[], None], trainer: Trainer) ->
         return
     for logger in _file_loggers(trainer):
         events = [name for name in file_names(logger.log_dir) if name.startswith(EVENTS)]
-        earlier_results(trainer, logger.log_dir).keep_run([METRICS, HPARAMS, *events])
+        Run.of(trainer).folder(logger.log_dir).keep_run([METRICS, HPARAMS, *events])
     with warnings.catch_warnings():
         # It says that the earlier log will be deleted.
         warnings.filterwarnings("ignore", "Experiment logs directory")
@@ -182,7 +178,7 @@ def _take_over(trainer: Trainer, sources: Mapping[EarlierResults, str], num_step
     num_later_rows = 0
     for logger in trainer.loggers:
         if is_instance(logger, CSVLogger):
-            earlier = earlier_results(trainer, logger.log_dir)
+            earlier = Run.of(trainer).folder(logger.log_dir)
             if earlier in sources:
                 num_later_rows += _replay(sources[earlier], logger, num_steps)
     return num_later_rows == 0
@@ -223,7 +219,7 @@ def _copy_results(source: str, earlier: EarlierResults) -> None:
 
 def _settle(trainer: Trainer) -> None:
     """Remove each numbered folder that has nothing but a copy of the new config, and name the others."""
-    for earlier in all_earlier_results(trainer):
+    for earlier in Run.of(trainer).moved_results():
         names = file_names(earlier.target)
         if earlier.has_told or not all(_is_same_config(earlier, name) for name in names):
             earlier.tell()

@@ -19,7 +19,7 @@ from lightning_sgd._inputs.notation import is_number
 from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd._lightning.checkpoints import read_checkpoint
 from lightning_sgd._run.checkpoint_checks import check_checkpoint
-from lightning_sgd._run.earlier_results import new_result
+from lightning_sgd._run.earlier_results import EarlierResults
 from lightning_sgd._run.folders import is_remote
 from lightning_sgd._run.manifest import is_distributed
 from lightning_sgd.cli.errors import UsageError, local
@@ -141,7 +141,7 @@ class PredictionFile(Callback):
                 "them as formulas. Remove it before joining on these cells."
             )
         with (
-            new_result(trainer, str(self.path.parent), self.path.name) as part,
+            EarlierResults(str(self.path.parent)).new_file(self.path.name) as part,
             part.open("w", newline="", encoding="utf-8") as file,
         ):
             csv.writer(file).writerows(zip(*texts, strict=True))

@@ -14,7 +14,8 @@ from torch.nn.parameter import is_lazy
 from lightning_sgd._lightning.loops import num_stepped_batches
 from lightning_sgd._run._message import detail
 from lightning_sgd._run.finding import Finding
-from lightning_sgd._run.log import log_metrics, logger_names, record_measurements
+from lightning_sgd._run.log import log_metrics, logger_names
+from lightning_sgd._run.run import Run
 from lightning_sgd.functional.distributed.traffic import (
     Traffic,
     all_reduce_traffic,
@@ -158,7 +159,7 @@ class TrafficLog:
         run = clock.describe_run(times.compute, num_ranks, num_nodes)
         if seconds := times.seconds if method.overlaps_exchanges else times.waiting:
             run["min_bandwidth"] = 8 * self.size * times.num_bytes / seconds
-        record_measurements(trainer, "strategy", run)
+        Run.of(trainer).record_measurements("strategy", run)
 
     def pace(self) -> str:
         """Return the step time and the fraction waited, to follow the number of steps."""

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from lightning.pytorch.utilities import rank_zero_info
 
 from lightning_sgd._inputs.validation import InputError, warn_at_user_line
-from lightning_sgd._run.log import record_events
+from lightning_sgd._run.run import Run
 from lightning_sgd.strategies._comm.failures import ExchangeError
 from lightning_sgd.strategies._comm.fingerprints import short_hash
 from lightning_sgd.strategies.elastic_local_sgd.addresses import Probes, own_address
@@ -332,7 +332,7 @@ class Coordinator:
                 self.events.members, has_received = extra["members"], True
                 self._copied_at = self.model.replica.num_steps
                 self.model.round.reset_feedback()
-                record_events(self.trainer, self.events.entries)
+                Run.of(self.trainer).record_events(self.events.entries)
         return has_received
 
     def _stage(self, roster: Roster) -> Callable[[], None] | None:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from lightning.pytorch.utilities import rank_zero_info
 
 from lightning_sgd._inputs.validation import warn_at_user_line
-from lightning_sgd._run.log import record_events
+from lightning_sgd._run.run import Run
 from lightning_sgd.strategies.elastic_local_sgd.addresses import is_loopback
 
 if TYPE_CHECKING:
@@ -80,7 +80,7 @@ class Events:
             {"time": now, "step": step, "replica": replica_id, "kind": kind, "text": text}
         )
         rank_zero_info(f"{NAME}: step {step}: {text}")
-        record_events(trainer, self.entries)
+        Run.of(trainer).record_events(self.entries)
 
 
 def _cause_of_loss(roster: Roster, member: Member | None) -> str:

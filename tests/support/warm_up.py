@@ -16,7 +16,7 @@ from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.utilities.seed import isolate_rng
 
 from lightning_sgd import RandomStates
-from lightning_sgd._run import log
+from lightning_sgd._run.record import installed_versions
 from support.callback_training import Classifier, digits
 from support.training import Regression, batches, loss_of, network, trainer
 
@@ -33,7 +33,7 @@ def warm_up_training():
         return
     import_module("torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook")
     import_module("torch.distributed.tensor.debug")
-    log._versions()
+    installed_versions()
     with tempfile.TemporaryDirectory() as folder, isolate_rng(), warnings.catch_warnings():
         warnings.simplefilter("ignore")
         trainer(folder).fit(Regression(torch.optim.SGD), batches())

@@ -25,7 +25,7 @@ from lightning_sgd._inputs.validation import (
 )
 from lightning_sgd._run._message import detail
 from lightning_sgd._run.instances import Instance
-from lightning_sgd._run.log import announce_start
+from lightning_sgd._run.run import Run
 from lightning_sgd.data._resumable_module import ResumableDataModule
 from lightning_sgd.data.resumable import ResumableDataLoader
 from lightning_sgd.data.tables.batches import Batch, TableGroups, TableRows, as_it_is
@@ -166,6 +166,8 @@ class TableDataModule(ResumableDataModule):
     def setup(self, stage: str) -> None:
         """Read the table and, for ``fit``, infer the column types. Under a Trainer, both happen on first use."""
         super().setup(stage)
+        if self.trainer is not None:
+            Run.of(self.trainer)  # before the loop, in which the start message follows
         self._stage, self._rows, self._is_announced = stage, None, False
         # A model that is trained further needs the encoding that it has learned with.
         if stage == "fit" and not self._is_loaded:
@@ -179,9 +181,8 @@ class TableDataModule(ResumableDataModule):
     def train_dataloader(self) -> ResumableDataLoader[Batch]:
         """Return the training dataloader, shuffled deterministically per epoch."""
         if self.trainer is not None and not self._is_announced:
-            announce_start(
-                self.trainer, Instance(type(self).__name__), self._describe(self._fitted())
-            )
+            message = self._describe(self._fitted())
+            Run.of(self.trainer).announce_start(Instance(type(self).__name__), message)
             self._is_announced = True
         dataset, (num_ranks, rank) = self._dataset(self._split().train), self._ranks()
         # Lightning leaves a DistributedSampler alone and tells it the number of the epoch.

@@ -23,7 +23,7 @@ from lightning_sgd._lightning.plugins import syncs_batchnorm
 from lightning_sgd._run.finding import diverged, result
 from lightning_sgd._run.instances import Instance
 from lightning_sgd._run.length import num_training_epochs
-from lightning_sgd._run.log import announce_end, announce_start
+from lightning_sgd._run.run import Run
 from lightning_sgd.models.grownet.ensemble import Ensemble
 from lightning_sgd.models.grownet.plan import Phase, StagePlan
 from lightning_sgd.models.grownet.step_sizes import StepSizes
@@ -183,6 +183,7 @@ class PhasedModule(LightningModule):
         """Prepare the first phase; a checkpoint is read after this."""
         if stage != "fit":
             return
+        Run.of(self.trainer)  # before the loop, in which the start message follows
         expect_growth_possible(self.trainer, self)
         self._unfreeze()
         self._first_stage = len(self.ensemble.learners)
@@ -212,7 +213,7 @@ class PhasedModule(LightningModule):
         )
         if not left:
             sentence = f"already has {count_learners(done)}; increase `num_learners` to add more."
-        announce_start(self.trainer, Instance(type(self).__name__), sentence)
+        Run.of(self.trainer).announce_start(Instance(type(self).__name__), sentence)
 
     def on_train_epoch_start(self) -> None:
         """Start the next phase if it is due."""
@@ -261,7 +262,7 @@ class PhasedModule(LightningModule):
                 # A checkpoint that is written from now on has the optimizer of these weights.
                 renew_optimizer(self.trainer, self)
                 finding = result(f"trained {number} and restored the best stage: {best}.")
-        announce_end(self.trainer, Instance(type(self).__name__), [finding])
+        Run.of(self.trainer).announce_end(Instance(type(self).__name__), [finding])
 
     def configure_optimizers(self) -> Optimizer:
         """Build the optimizer of the phase."""
