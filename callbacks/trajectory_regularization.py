@@ -21,7 +21,7 @@ from lightning_sgd._run._message import detail
 from lightning_sgd._run.finding import Finding, result
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.protocols import refuse_cut_gradients
-from lightning_sgd._run.reporter import FindingStore, Reporter, report_findings
+from lightning_sgd._run.reporter import Reporter, ResultStore, report_findings
 from lightning_sgd.functional.optim.tra import (
     InnerDecay,
     inner_step_size,
@@ -101,7 +101,7 @@ class TrajectoryRegularization(Reporter, TrainerCallback):
         self._restored: list[dict[str, Any]] | None = None
         self._loops: list[InnerLoop] = []
         self._handles: list[RemovableHandle] = []
-        self._finding_store = FindingStore()
+        self._result_store = ResultStore()
 
     @property
     def state_key(self) -> str:
@@ -181,6 +181,11 @@ class TrajectoryRegularization(Reporter, TrainerCallback):
         steps = sum(loop.num_steps for loop in self._loops)
         stages = sum(loop.number + (loop.position > 0) for loop in self._loops)
         return [result(f"{steps} steps in {stages} stages.")]
+
+    def _restored_findings(self, trainer: Trainer) -> list[Finding]:
+        self._loops = [InnerLoop(optimizer, self.lambda_w) for optimizer in trainer.optimizers]
+        self._restore()
+        return self._findings_so_far(trainer)
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException

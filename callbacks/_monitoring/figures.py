@@ -76,7 +76,7 @@ def publish_if_possible(
     A figure that ``shows_samples`` is training data, so the loggers do not get it.
     Returns a sentence with the path of the ``word``, or with the reason why there is none.
     """
-    if getattr(trainer, "fast_dev_run", False):
+    if not Run.of(trainer).saves_files:
         return ""
     folder = log_folder(trainer)
     if not trainer.is_global_zero:

@@ -13,7 +13,7 @@ from lightning_sgd._lightning.bases import TrainerCallback
 from lightning_sgd._run.finding import Finding
 from lightning_sgd._run.observer import observe
 from lightning_sgd._run.preflight import preflight
-from lightning_sgd._run.reporter import FindingStore, Reporter, report_findings
+from lightning_sgd._run.reporter import Reporter, ResultStore, report_findings
 from lightning_sgd.callbacks._monitoring._guard import Guard
 
 
@@ -30,7 +30,7 @@ class GuardedCallback(Reporter, TrainerCallback):
 
     def __init__(self) -> None:
         self._guard, self._has_cleaned_up = Guard(self), False
-        self._finding_store = FindingStore()
+        self._result_store = ResultStore()
 
     def _before_step(self, trainer: Trainer, function: Callable[..., None], *args: Any) -> None:
         """Call a function once, when the hooks of the user have prepared the module and the next batch."""

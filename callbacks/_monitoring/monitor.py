@@ -19,6 +19,7 @@ from lightning_sgd._inputs._errors import is_deliberate
 from lightning_sgd._inputs.validation import expect, warn_no_effect
 from lightning_sgd._lightning.bases import expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
+from lightning_sgd._lightning.loops import call_hook
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._run._message import detail
 from lightning_sgd._run.finding import (
@@ -37,7 +38,6 @@ from lightning_sgd._run.observer import observe
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._run.reporter import has_override, report_findings
-from lightning_sgd._run.worker_results import WorkerResults
 from lightning_sgd._tensors._rendezvous import meet
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd.callbacks._monitoring import messages
@@ -123,7 +123,6 @@ class Monitor(GuardedCallback):
         self._has_spoken = False  # whether its one line at the start is printed
         self._is_waiting = False  # for the first step, whose hooks prepare batch and module
         self._logged: Logged = {}
-        self._worker_results = WorkerResults()
         super().__init__()
 
     # For subclasses.
@@ -266,12 +265,9 @@ class Monitor(GuardedCallback):
         self._clear_findings(trainer)
         self._is_interrupted = False
         self._is_final = False
+        self._result_store.leave_state(trainer, {})
         if not self._restored:
-            self.schedule.reset()
-            self._last_count, self._last_kind, self._seconds_before = None, None, 0.0
-            self._logged, self._last_values, self._measured_at = {}, {}, None
-            self._preprocessing = set()
-            self.reset()
+            self._forget()
         self._unsupported, self._warning, self._has_spoken = None, "", False
         if self.takes_passes:
             self._preprocessing = observe(trainer, self._preprocessing).preprocessing
@@ -305,14 +301,17 @@ class Monitor(GuardedCallback):
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Leave what was measured to the process that started this one, where Lightning forked."""
-        if trainer.is_global_zero:
-            self._worker_results.leave(self.results())
+        if self._result_store.state.is_in_worker:
+            self._result_store.leave_state(trainer, self.results())
 
     def fetch_results(self) -> None:
         """Take over what was measured in a process that Lightning has started."""
-        if (results := self._worker_results.take()) is not None:
+        results = self._result_store.state.take()
+        if results:
             self.load_results(results)
-        self._finding_store.read()
+        elif results is not None:  # that fit has failed, or its results are lost
+            self._forget()
+        self._result_store.read()
 
     def results(self) -> dict[str, Any]:
         """Return what :meth:`plot` needs, as tensors, numbers, texts, lists and dictionaries."""
@@ -442,6 +441,11 @@ class Monitor(GuardedCallback):
         finding = diverged(f"training diverged by step {step}: weights are NaN.", step=step)
         return [finding, *(each for each in findings if each.severity == "warning")]
 
+    def _report_from_checkpoint(self, trainer: Trainer) -> None:
+        """Repeat the final measurement, which has followed the last checkpoint."""
+        call_hook(trainer, self, "on_train_start")
+        call_hook(trainer, self, "on_train_end")
+
     def _interpret_so_far(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Return the findings after an exception; a monitor whose ``_make_findings`` communicates overrides this."""
         if not self._last_values:
@@ -499,6 +503,17 @@ class Monitor(GuardedCallback):
         return f"every {self.unit}" if every == 1 else f"every {every} {self.unit}s"
 
     # Mechanism.
+
+    def _forget(self) -> None:
+        self.schedule.reset()
+        self._last_count = None
+        self._last_kind = None
+        self._measured_at = None
+        self._seconds_before = 0.0
+        self._logged = {}
+        self._last_values = {}
+        self._preprocessing = set()
+        self.reset()
 
     def _start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Make the first measurement, unless there is one, and say what is measured, or warn that nothing is."""

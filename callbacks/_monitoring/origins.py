@@ -59,10 +59,11 @@ def origins_in(trainer: Trainer, indices: Tensor) -> Origins:
     """Trace samples of the training data set, which may have been replaced since they were scored."""
     dataset = getattr(trainer.train_dataloader, "dataset", None)
     origins = Origins(torch.full_like(indices, -1), True, (), None)
-    with Run.of(trainer).reporting("Samples cannot be traced to the whole data set"):
+    run = Run.of(trainer)
+    with run.reporting("Samples cannot be traced to the whole data set"):
         is_known = isinstance(dataset, Sized) and int(indices.max()) < len(dataset)
         with loading(trainer):
-            origins = origins_of(dataset if is_known else None, indices)
+            origins = origins_of(dataset if is_known else None, indices, run.has_time)
     return origins
 
 
@@ -130,7 +131,7 @@ def assuming_random_labels(finding: Finding) -> Finding:
     return with_details(finding, "The binary label of a sample changed, and may be meant to vary.")
 
 
-def origins_of(dataset: Any, own: Tensor) -> Origins:
+def origins_of(dataset: Any, own: Tensor, has_time: Callable[[], bool] = lambda: True) -> Origins:
     """Follow indices through subsets, and wrappers that are seen to keep the order; a few samples are loaded."""
     indices, layer, classes = own, dataset, None
     split, is_wrapped, is_in_doubt = None, False, False
@@ -151,7 +152,7 @@ def origins_of(dataset: Any, own: Tensor) -> Origins:
     if split is not None and is_in_doubt:
         with Patches() as patches:
             patches.replace(split, "dataset", spy := _Spy(split.dataset))
-            is_known = _reads(dataset, own, indices, spy)
+            is_known = _reads(dataset, own, indices, spy, has_time)
     if not is_known:
         return Origins(torch.full_like(indices, -1), True, (), classes)
     files: Sequence[Any] = ()
@@ -159,7 +160,7 @@ def origins_of(dataset: Any, own: Tensor) -> Origins:
     if listing:
         with Patches() as patches:
             patches.replace(layer, listing, spy := _Spy(listed := getattr(layer, listing)))
-            files = listed if _reads(dataset, own, indices, spy) else ()
+            files = listed if _reads(dataset, own, indices, spy, has_time) else ()
     return Origins(indices, split is not None, files, classes)
 
 
@@ -196,9 +197,13 @@ def _has_subset(value: Any, depth: int = _MAX_DEPTH) -> bool:
     )
 
 
-def _reads(dataset: Any, own: Tensor, expected: Tensor, spy: _Spy) -> bool:
+def _reads(
+    dataset: Any, own: Tensor, expected: Tensor, spy: _Spy, has_time: Callable[[], bool]
+) -> bool:
     """Return whether samples from all over a data set read the expected item of a sequence, and no other."""
     for k in {(len(own) - 1) * k // (_NUM_PROBES - 1) for k in range(_NUM_PROBES)}:
+        if not has_time():
+            return False
         spy.keys_read.clear()
         try:
             dataset[int(own[k])]

@@ -21,8 +21,7 @@ from lightning_sgd._run._message import detail
 from lightning_sgd._run.finding import Finding, result, with_advice
 from lightning_sgd._run.log import logger_names
 from lightning_sgd._run.preflight import preflight
-from lightning_sgd._run.reporter import FindingStore, Reporter, report_findings
-from lightning_sgd._run.worker_results import WorkerResults
+from lightning_sgd._run.reporter import Reporter, ResultStore, report_findings
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks.adversarial_training.adversarial_step import (
     AdversarialStep,
@@ -149,8 +148,7 @@ class AdversarialTraining(Reporter, TrainerCallback):
         self._step: AdversarialStep | None = None
         self._evaluation: RobustEvaluation | None = None
         self._patches = Patches()
-        self._worker_results = WorkerResults()
-        self._finding_store = FindingStore()
+        self._result_store = ResultStore()
 
     @property
     def state_key(self) -> str:
@@ -186,6 +184,7 @@ class AdversarialTraining(Reporter, TrainerCallback):
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Reject runs that cannot be served, and forget an earlier one unless this one resumes it."""
         self._clear_findings(trainer)
+        self._result_store.leave_state(trainer, {})
         refuse_unsupported(trainer, pl_module, self.objective)
         if not self._restored:
             self.num_batches, self.validations, self.curve = 0, [], None
@@ -320,8 +319,9 @@ class AdversarialTraining(Reporter, TrainerCallback):
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Leave the curve to the process that started this one, where Lightning forked."""
-        if trainer.is_global_zero and self.curve is not None:
-            self._worker_results.leave({**self.state_dict(), "curve": asdict(self.curve)})
+        if self.curve is not None:
+            state = {**self.state_dict(), "curve": asdict(self.curve)}
+            self._result_store.leave_state(trainer, state)
 
     def plot(self) -> Figure:
         """Plot robust accuracy and robust loss against the radius of the attack.
@@ -330,9 +330,12 @@ class AdversarialTraining(Reporter, TrainerCallback):
             ModuleNotFoundError: If matplotlib is not installed.
             RuntimeError: Before a run with a validation has ended.
         """
-        if (results := self._worker_results.take()) is not None:
+        results = self._result_store.state.take()
+        if results:
             self.curve = RobustCurve(**results["curve"])
             self.load_state_dict(results)
+        elif results is not None:  # that fit had no curve, or it is lost
+            self.curve = None
         if self.curve is None:
             raise RuntimeError(
                 "No measurements recorded. Call `plot()` after `Trainer.fit()` with validation."

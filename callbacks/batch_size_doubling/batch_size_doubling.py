@@ -27,7 +27,7 @@ from lightning_sgd._run.finding import Finding, result
 from lightning_sgd._run.length import count_steps
 from lightning_sgd._run.log import log_metrics
 from lightning_sgd._run.preflight import preflight
-from lightning_sgd._run.reporter import FindingStore, Reporter, report_findings
+from lightning_sgd._run.reporter import Reporter, ResultStore, report_findings
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd._tensors.samples import batch_size_of, loader_batch_size
 from lightning_sgd.callbacks.batch_size_doubling.growth import (
@@ -187,7 +187,7 @@ class BatchSizeDoubling(Reporter, TrainerCallback):
         self._num_unlimited = math.inf  # `_num_loaded` without `limit_train_batches`
         self._is_resumed = self._is_counted = False
         self._reset()
-        self._finding_store = FindingStore()
+        self._result_store = ResultStore()
 
     def _reset(self) -> None:
         self._counted = 1  # samples of a batch, where the loader wrongly declares 1
@@ -348,6 +348,10 @@ class BatchSizeDoubling(Reporter, TrainerCallback):
 
     def _findings_so_far(self, trainer: Trainer) -> list[Finding]:
         return [result(self._describe_steps())]
+
+    def _report_from_checkpoint(self, trainer: Trainer) -> None:
+        self._prepare(trainer)
+        super()._report_from_checkpoint(trainer)
 
     def _describe_steps(self) -> str:
         steps = f"{self._num_steps} steps instead of {self._num_plain} at the initial batch size"

@@ -383,14 +383,14 @@ class CommunicationMonitor(Monitor):
 
     def publish(self, trainer: Trainer) -> str:
         """Save the table."""
-        if not self.save_table or getattr(trainer, "fast_dev_run", False):
+        run = Run.of(trainer)
+        if not (self.save_table and run.saves_files):
             return ""
         folder = log_folder(trainer)
         if not trainer.is_global_zero:
             return ""
         said = " No table: see the warning."
         name = f"communication{self._instance(trainer).suffix}.md"
-        run = Run.of(trainer)
         with run.reporting(f"{name} cannot be written to {folder}"):
             table = f"{self.table()}\n".encode()
             run.upload_file(name, table)

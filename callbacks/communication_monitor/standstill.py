@@ -75,7 +75,8 @@ class StandstillWatch(Thread):
         reports = FailureReports(self.rank, len(self.hosts), store, patience)
         if not reports.publish(self.place()):
             return NO_STORE if self.rank == 1 else ""
-        time.sleep(patience)
+        if self._ended.wait(patience):
+            return ""
         ranks_at: dict[str | None, list[int]] = {}
         try:
             if any(reports.read(rank) for rank in range(self.rank)):

@@ -25,8 +25,9 @@ def failed_samples(trainer: Trainer, table: SampleTable) -> tuple[list[int], boo
     """Return the samples whose loss was not finite, and whether their data show why, as batch norm spreads NaN."""
     suspects, corrupt = table.suspects(), []
     loader: Any = trainer.train_dataloader
-    with Run.of(trainer).reporting("Samples cannot be checked for NaN"), loading(trainer):
-        corrupt = [index for index in suspects if _has_nan(loader.dataset[index])]
+    run = Run.of(trainer)
+    with run.reporting("Samples cannot be checked for NaN"), loading(trainer):
+        corrupt = [k for k in suspects if run.has_time() and _has_nan(loader.dataset[k])]
     return corrupt or suspects, bool(corrupt)
 
 

@@ -234,7 +234,7 @@ class HardSampleMonitor(Monitor):
                 idle_finding(problem or "there was no finite loss", was_warned=bool(problem))
             ], ""
         files = ""
-        if not (getattr(trainer, "fast_dev_run", False) or self._unsupported):
+        if Run.of(trainer).saves_files and not self._unsupported:
             files = publish(trainer, self._table, self.save_figure, self._instance(trainer).suffix)
         return self._closing_findings(trainer, pl_module), files
 

@@ -27,7 +27,7 @@ from lightning_sgd._run.length import num_training_epochs, num_training_steps, r
 from lightning_sgd._run.log import is_log_due, log_metrics
 from lightning_sgd._run.observer import observe
 from lightning_sgd._run.preflight import preflight
-from lightning_sgd._run.reporter import FindingStore, Reporter, report_findings
+from lightning_sgd._run.reporter import Reporter, ResultStore, report_findings
 from lightning_sgd._tensors.distributed import gather_numbers
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks.priority_sampling.borrowed import replace_train_dataloader
@@ -221,7 +221,7 @@ class PrioritySampling(Reporter, TrainerCallback):
         self._is_passive, self._warned = False, False
         self._is_data_checked = True  # stays so with the user's own sampler
         self._told_at = -1  # optimizer steps when the values of an epoch were logged
-        self._finding_store = FindingStore()
+        self._result_store = ResultStore()
 
     @property
     def state_key(self) -> str:

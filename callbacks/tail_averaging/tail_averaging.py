@@ -31,9 +31,8 @@ from lightning_sgd._run.finding import Finding, result
 from lightning_sgd._run.length import num_training_steps
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.protocols import HasReplicas, SavesRanks, SharesWeights
-from lightning_sgd._run.reporter import FindingStore, Reporter, report_findings
+from lightning_sgd._run.reporter import Reporter, ResultStore, report_findings
 from lightning_sgd._run.tail_start import expect_tail_start, is_before_tail, num_steps_before_tail
-from lightning_sgd._run.worker_results import WorkerResults
 from lightning_sgd._tensors.shards import is_sharded, refuse_flattened_model
 from lightning_sgd.callbacks._training._renamed_keys import RenamedKeys
 from lightning_sgd.callbacks.tail_averaging._own_average import OwnAverage
@@ -173,14 +172,13 @@ class TailAveraging(Reporter, TrainerCallback):
         self._weights = AveragedWeights(kind, decay)
         self._statistics = AverageStatistics()
         self._module_weights = ModuleWeights(self._weights, self._statistics)
-        self._worker_results = WorkerResults()
         self._weights_only = WeightsOnlyCheckpoints()
         self._own_average, self._renamed_keys = OwnAverage(), RenamedKeys()
         self._is_resumed = False
         self._patches, self._loop_patches = Patches(), LoopPatches()
         self._was_trainable: dict[int, bool] = {}  # by `id`, at the last step of its optimizer
         self._reset()
-        self._finding_store = FindingStore()
+        self._result_store = ResultStore()
 
     def _reset(self) -> None:
         self._weights.reset()
@@ -197,7 +195,7 @@ class TailAveraging(Reporter, TrainerCallback):
     @property
     def num_averaged(self) -> int:
         """How many iterates are in the average."""
-        self._restore(self._worker_results.take())
+        self._restore(self._result_store.state.take())
         return self._weights.num_updates
 
     def first_effect(self, trainer: Trainer) -> tuple[float, str]:
@@ -231,10 +229,10 @@ class TailAveraging(Reporter, TrainerCallback):
             self._keeps = "validate" in self.use_for and is_only_average_in_use(trainer, self)
         else:
             self._keeps = self.keep_average
-        self._restore(self._worker_results.take())
+        self._restore(self._result_store.state.take())
         if stage != TrainerFn.FITTING or self._keeps:
             # New workers may start before the main process has taken the results.
-            self._restore(self._worker_results.peek())
+            self._restore(self._result_store.state.peek())
         self._is_resumed = False
         if stage == TrainerFn.FITTING:
             # Before a strategy or a checkpoint sets any weights.
@@ -332,10 +330,15 @@ class TailAveraging(Reporter, TrainerCallback):
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Announce what is in the average."""
-        first = self._first_step + self.every_n_steps
         is_kept = self._module_weights.hold is Hold.ENDING
-        finding = judge_average(self._weights, first, trainer.global_step, is_kept=is_kept)
-        report_findings(trainer, self, [finding])
+        report_findings(trainer, self, [self._judge(trainer, is_kept=is_kept)])
+
+    def _report_from_checkpoint(self, trainer: Trainer) -> None:
+        report_findings(trainer, self, [self._judge(trainer, is_kept=self._keeps)])
+
+    def _judge(self, trainer: Trainer, *, is_kept: bool) -> Finding:
+        first = self._first_step + self.every_n_steps
+        return judge_average(self._weights, first, trainer.global_step, is_kept=is_kept)
 
     def _findings_so_far(self, trainer: Trainer) -> list[Finding]:
         if not (num_updates := self._weights.num_updates):
@@ -354,10 +357,9 @@ class TailAveraging(Reporter, TrainerCallback):
             if isinstance(other, TailAveraging) and other is not self:
                 held.expect_return_of(other._module_weights.last_iterate)
         # Also without an average, which supersedes that of an earlier run.
-        if self._worker_results.is_in_worker:
-            state = gathered(self.state_dict(), keep := trainer.local_rank == 0)
-            if keep:
-                self._worker_results.leave({**state, "last_weights": held.samples})
+        if self._result_store.state.is_in_worker:
+            state = gathered(self.state_dict(), trainer.local_rank == 0)
+            self._result_store.leave_state(trainer, {**state, "last_weights": held.samples})
 
     # Evaluation. Inside the swaps of a strategy or of the user's EMA, whatever the order of the callbacks; and so that
     # hooks for the end of the epoch still find the average.
@@ -469,7 +471,7 @@ class TailAveraging(Reporter, TrainerCallback):
     def state_dict(self) -> dict[str, Any]:
         """Return the average, the statistics that belong to it, and the counts."""
         held = self._module_weights
-        self._restore(self._worker_results.take())
+        self._restore(self._result_store.state.take())
         samples = {name: x for name, x in held.samples.items() if name in held.last_iterate}
         kept = {"last_iterate": held.last_iterate, "saved_samples": samples}
         return {
@@ -484,7 +486,7 @@ class TailAveraging(Reporter, TrainerCallback):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore :meth:`state_dict`."""
         held = self._module_weights
-        self._worker_results.take()  # superseded
+        self._result_store.state.take()  # superseded
         self._is_resumed = True
         self._weights.load_state_dict(state_dict)
         self._statistics.load_state_dict(state_dict)
@@ -497,8 +499,12 @@ class TailAveraging(Reporter, TrainerCallback):
     # Mechanism.
 
     def _restore(self, state: dict[str, Any] | None) -> None:
-        if state is not None:
+        if state:
             self.load_state_dict(state)
+        elif (
+            state is not None
+        ):  # it is lost, and an earlier average does not belong to these weights
+            self._reset()
 
     def _train(self, trainer: Trainer, pl_module: LightningModule, run: Callable[[], None]) -> None:
         run()

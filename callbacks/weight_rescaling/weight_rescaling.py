@@ -27,7 +27,7 @@ from lightning_sgd._run.finding import Finding, result
 from lightning_sgd._run.log import is_log_due, log_metrics, logger_names
 from lightning_sgd._run.observer import observe
 from lightning_sgd._run.preflight import preflight
-from lightning_sgd._run.reporter import FindingStore, Reporter, report_findings
+from lightning_sgd._run.reporter import Reporter, ResultStore, report_findings
 from lightning_sgd._tensors.devices import to_host
 from lightning_sgd.callbacks._training._renamed_keys import RenamedKeys
 from lightning_sgd.callbacks.weight_rescaling.find_layers import find_layers
@@ -173,7 +173,7 @@ class WeightRescaling(Reporter, TrainerCallback):
         self._restored: dict[str, Any] | None = None
         self._renamed_keys = RenamedKeys()
         self._reset()
-        self._finding_store = FindingStore()
+        self._result_store = ResultStore()
 
     def _reset(self) -> None:
         self._layers: list[NormalizedLayer] = []
@@ -275,6 +275,10 @@ class WeightRescaling(Reporter, TrainerCallback):
         if not self._num_times:
             return []
         return [result(f"the weights were rescaled {self._describe_times()}.")]
+
+    def _restored_findings(self, trainer: Trainer) -> list[Finding]:
+        self._num_times = self.state_dict().get("num_times", 0)
+        return self._findings_so_far(trainer)
 
     def _describe_times(self) -> str:
         return "once" if self._num_times == 1 else f"{self._num_times} times"

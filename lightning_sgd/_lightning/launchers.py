@@ -7,6 +7,7 @@ import threading
 import traceback
 from collections.abc import Callable
 from functools import partial
+from multiprocessing.util import Finalize
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -15,6 +16,7 @@ from lightning.fabric.strategies.launchers.subprocess_script import _ChildProces
 from lightning.fabric.utilities.distributed import _init_dist_connection
 from lightning.pytorch import Trainer
 from lightning.pytorch.accelerators import CPUAccelerator
+from lightning.pytorch.loggers import WandbLogger
 from lightning.pytorch.strategies import DDPStrategy, Strategy
 from lightning.pytorch.strategies.launchers import (
     _MultiProcessingLauncher,
@@ -68,6 +70,10 @@ class ProgressLauncher(_MultiProcessingLauncher):
     ) -> Any:
         """Run a function in the ranks; if SIGTERM stops them, exit as they do."""
         self.failure, self.procs = None, []
+        for logger in () if trainer is None else trainer.loggers:
+            # Lightning starts the run here only for "spawn". A forked rank would start one for each launch.
+            if is_instance(logger, WandbLogger):
+                _ = logger.experiment
         is_main = threading.current_thread() is threading.main_thread()
         is_fit = trainer is not None and trainer.state.fn == TrainerFn.FITTING
         if is_main and is_fit and signal.getsignal(signal.SIGTERM) is not None:  # else one of C
@@ -171,6 +177,12 @@ def calls_exception_hooks(trainer: Trainer, error: BaseException) -> bool:
     if isinstance(launcher, ProgressLauncher):
         return _is_stop(trainer, error)
     return not is_instance(launcher, _MultiProcessingLauncher)
+
+
+def call_at_exit_of_rank(trainer: Trainer, function: Callable[[], object]) -> None:
+    """Call a function when this process exits, if it is a forked or spawned rank. A fork skips ``atexit``."""
+    if is_instance(trainer.strategy.launcher, _MultiProcessingLauncher):
+        Finalize(None, function, exitpriority=0)
 
 
 def outlive_children(strategy: Strategy) -> None:

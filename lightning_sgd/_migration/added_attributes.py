@@ -19,7 +19,8 @@ from torch import nn
 
 from lightning_sgd._lightning.namespaces import matching
 from lightning_sgd._lightning.patches import Patches
-from lightning_sgd._run.reporter import FindingStore, Reporter
+from lightning_sgd._run.reporter import Reporter, ResultStore
+from lightning_sgd._run.worker_results import WorkerResults
 from lightning_sgd.callbacks._monitoring._guard import Guard
 from lightning_sgd.callbacks._monitoring.collected import Collected
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector, KeptBatches
@@ -155,6 +156,11 @@ def _structure(old: Any) -> Structure:
     return Structure.from_state_dict({name: _take(old, f"_{name}", None) for name in names})
 
 
+def _result_store(old: Any) -> Any:
+    _take(old, "_worker_results", None)  # its file was that of the process that pickled it
+    return _take(old, "_finding_store", None) or ResultStore()
+
+
 def never(_: object) -> bool:
     """Return ``False``. A migrated monitor holds this function, and so do its own pickles."""
     return False
@@ -180,7 +186,8 @@ def _samplers(old: Any) -> list[Sampler]:
 
 
 DEFAULTS: dict[type, dict[str, Default]] = {
-    Reporter: {"_finding_store": lambda _: FindingStore()},
+    Reporter: {"_result_store": _result_store},
+    ResultStore: {"state": lambda _: WorkerResults(), "_sent_findings": lambda _: WorkerResults()},
     # Callbacks and their parts.
     AveragedWeights: {"has_diverged": False},
     BatchSizeDoubling: {"_is_counted": False},

@@ -11,6 +11,7 @@ from torch import Tensor
 from lightning_sgd._inputs.csv_syntax import Layout
 from lightning_sgd._inputs.notation import Parsed
 from lightning_sgd._migration.added_attributes import never
+from lightning_sgd._run.reporter import ResultStore
 from lightning_sgd._run.worker_results import WorkerResults
 from lightning_sgd.callbacks._monitoring.collected import ExtraPasses
 from lightning_sgd.callbacks._monitoring.gradient_collector import KeptBatches
@@ -43,6 +44,7 @@ from lightning_sgd.strategies._weights.replica_layout import ReplicaLayout
 
 MOVED: dict[str, object] = {
     "_compat.pickles._never": never,
+    "_run.reporter.FindingStore": ResultStore,
     "_system.loader_workers.WorkerShield": GracePeriod,
     "callbacks._monitoring._kept_batches.KeptBatches": KeptBatches,
     "callbacks._monitoring.recorders.noise_recorder._Microbatches": Microbatches,

@@ -1,40 +1,68 @@
-"""Report findings while an exception ends the run, without delaying it for long or replacing it."""
+"""Limit the time for which findings hold back the exception that ends a run. No thread is left behind."""
 
 from __future__ import annotations
 
+import signal
 import threading
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
+import torch
 from lightning_utilities.core import rank_zero
 
-MAX_SECONDS = 15.0
-"""Half of the time that SLURM and Kubernetes allow by default between SIGTERM and SIGKILL."""
-THREAD_NAME = "lightning-sgd findings"
+MAX_SECONDS = 10.0
+"""A third of the time that SLURM and Kubernetes allow by default between SIGTERM and SIGKILL. Uploads follow."""
 
 
-def within_time(function: Callable[[], None]) -> None:
-    """Run a function that may block: on a device that waits for a dead rank, on a data set, or on a tracker."""
-    done = threading.Event()
+class Deadline:
+    """The end of the time for findings, which slow work asks for between its steps.
 
-    def run() -> None:
-        with suppress(Exception):  # a warning that a filter has made an error
-            function()
-        done.set()
+    Attributes:
+        was_missed: Whether some work was left undone.
+    """
 
+    def __init__(self) -> None:
+        self.was_missed = False
+        self._end = time.monotonic() + MAX_SECONDS
+
+    def allows_more(self) -> bool:
+        """Return whether another step may begin."""
+        self.was_missed = time.monotonic() >= self._end
+        return not self.was_missed
+
+    def wait_for(self, device: torch.device) -> bool:
+        """Return whether a device finishes its queue in time. Reading from one that waits for a dead rank blocks."""
+        with suppress(RuntimeError):  # one that has failed raises instead of blocking
+            event = torch.get_device_module(device).Event()
+            event.record()
+            while not event.query():
+                if not self.allows_more():
+                    return False
+                time.sleep(0.01)
+        return True
+
+    def describe(self) -> str:
+        """Say that it was missed."""
+        return f"lightning-sgd: the findings are incomplete, because they took more than {MAX_SECONDS:g} s."
+
+
+@contextmanager
+def sigterm_postponed() -> Iterator[None]:
+    """Call the handler of SIGTERM after the block. That of Lightning communicates, and raises if a rank is gone."""
+    handler = signal.getsignal(signal.SIGTERM)
+    if not callable(handler) or threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    received = []
+    signal.signal(signal.SIGTERM, lambda number, _: received.append(number))
     try:
-        threading.Thread(target=run, name=THREAD_NAME, daemon=True).start()
-    except RuntimeError:  # the lack of threads or memory may be what has ended the run
-        run()
-    deadline = time.monotonic() + MAX_SECONDS
-    while not done.is_set() and (left := deadline - time.monotonic()) > 0:
-        with suppress(Exception):  # Lightning's handler of SIGTERM raises if a rank is gone
-            done.wait(left)
-    if not done.is_set():
-        print_on_any_rank(
-            f"lightning-sgd: the findings are incomplete, because they took more than {MAX_SECONDS:g} s."
-        )
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, handler)
+        if received:
+            with suppress(Exception):
+                handler(signal.SIGTERM, None)
 
 
 def print_on_any_rank(text: str) -> None:

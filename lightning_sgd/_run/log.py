@@ -25,8 +25,9 @@ def log_metrics(trainer: Trainer, values: Mapping[str, float], num_uncounted: in
         num_uncounted: 1 in the hooks of a batch that stepped, which Lightning counts only after them.
     """
     step = max(0, num_stepped_batches(trainer) + num_uncounted - 1)
-    for logger in trainer.loggers:
-        with Run.of(trainer).reporting(f"{type(logger).__name__} failed to log metrics"):
+    run = Run.of(trainer)
+    for logger in () if run.has_no_steps else trainer.loggers:
+        with run.reporting(f"{type(logger).__name__} failed to log metrics"):
             if is_instance(logger, MLFlowLogger):
                 log_to_mlflow(logger, values, step)
             else:

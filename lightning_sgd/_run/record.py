@@ -17,7 +17,9 @@ import torch
 from torch.nn.parameter import is_lazy
 
 from lightning_sgd._run.finding import Finding, by_severity, with_verdicts
+from lightning_sgd._run.folders import read_file
 from lightning_sgd._system.masking import mask_urls
+from lightning_sgd._system.run_files import FINDINGS
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
@@ -91,11 +93,28 @@ class Record:
         self.findings[instance.name] = by_severity(findings)
         self.sections[instance.name] = {"suffix": instance.suffix, "note": note}
 
+    def repeats(self, folder: str, step: int) -> bool:
+        """Return whether a folder has the record of a run with these plug-ins that has finished at a step."""
+        with suppress(OSError, ValueError, LookupError, TypeError, RecursionError):
+            stored = json.loads(read_file(folder, FINDINGS))
+            is_finished = stored["run"]["status"] == Status.FINISHED.value
+            has_plugins = all(name in stored["plugins"] for name in self.plugins)
+            return is_finished and has_plugins and stored["run"]["step"] == step
+        return False
+
+    def warnings(self) -> dict[str, list[dict[str, Any]]]:
+        """Return the warnings of the plug-ins that have any, as plain data."""
+        found = {
+            name: [asdict(each) for each in findings if each.severity == "warning"]
+            for name, findings in self.findings.items()
+        }
+        return {name: warnings for name, warnings in found.items() if warnings}
+
     def summary(self) -> dict[str, str | int]:
         """Return the status, the number of warnings, and the findings of each plug-in as text."""
-        severities = [each.severity for found in self.findings.values() for each in found]
+        num_warnings = sum(map(len, self.warnings().values()))
         texts = {name: with_verdicts(found) for name, found in self.findings.items() if found}
-        return {"status": self.status.value, "num_warnings": severities.count("warning"), **texts}
+        return {"status": self.status.value, "num_warnings": num_warnings, **texts}
 
     def encode(self) -> bytes:
         """Return the file."""
@@ -105,7 +124,9 @@ class Record:
             if not content[optional]:
                 del content[optional]
         # The URL of a folder may hold a password.
-        return mask_urls(json.dumps(content, indent=1, ensure_ascii=False) + "\n").encode()
+        text = mask_urls(json.dumps(content, indent=1, ensure_ascii=False) + "\n")
+        # A path that is not UTF-8 has lone surrogates, whose escapes are those of JSON.
+        return text.encode(errors="backslashreplace")
 
 
 @cache

@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from fnmatch import fnmatchcase
 from itertools import takewhile
-from multiprocessing.context import get_spawning_popen
 from typing import Any, ClassVar, cast
 
 from lightning.pytorch import Trainer
@@ -17,46 +16,67 @@ from lightning_sgd._run.finding import Finding, by_severity, full_text
 from lightning_sgd._run.instances import Instance, numbered_key
 from lightning_sgd._run.log import keep_metrics
 from lightning_sgd._run.rank_findings import merged
+from lightning_sgd._run.record import Record
 from lightning_sgd._run.run import Run
 from lightning_sgd._run.worker_results import WorkerResults
 
+LOST = Finding(
+    severity="warning",
+    code="results_lost",
+    summary="the results of the ranks have not reached this process.",
+    action="Read findings.json in the run's folder. For the next run, free space in the temporary folder, or set "
+    "TMPDIR to another one.",
+)
 
-class FindingStore:
-    """The findings of one plug-in, also if it trained in a process that Lightning has started."""
+
+class ResultStore:
+    """The findings of one plug-in, and the way on which they and its state return from a forked or spawned rank.
+
+    Attributes:
+        state: What the plug-in has measured or averaged there.
+    """
 
     def __init__(self) -> None:
+        self.state = WorkerResults()
         self._findings: tuple[Finding, ...] = ()
-        self._worker_results = WorkerResults()
+        self._sent_findings = WorkerResults()
 
     def read(self) -> tuple[Finding, ...]:
         """Return the latest findings."""
-        if (results := self._worker_results.take()) is not None:
-            self._findings = tuple(Finding(**fields) for fields in results["findings"])
-        return self._findings
+        if self.state.is_in_worker:
+            return self._findings
+        if (results := self._sent_findings.take()) is not None:
+            self._findings = tuple(Finding(**fields) for fields in results.get("findings", ()))
+        self.state.peek()
+        is_lost = self._sent_findings.is_lost or self.state.is_lost
+        return (LOST, *self._findings) if is_lost else self._findings
 
     def write(self, trainer: Trainer, findings: Sequence[Finding]) -> None:
         """Replace the findings, here and in the main process of this node."""
         self._findings = by_severity(findings)
-        with Run.of(trainer).reporting("Findings cannot be passed to the main process"):
-            self._worker_results.take()  # of an earlier fit, if nobody has read them
-            if trainer.local_rank == 0:
-                self._worker_results.leave({"findings": list(map(asdict, self._findings))})
+        _replace(trainer, self._sent_findings, {"findings": list(map(asdict, self._findings))})
 
-    def __getstate__(self) -> dict[str, Any]:
-        """Let a spawned worker report back. Any other copy is a plug-in of its own."""
-        if get_spawning_popen() is not None:
-            return vars(self)
-        return {"_findings": self.read()}
+    def leave_state(self, trainer: Trainer, state: dict[str, Any]) -> None:
+        """Replace the state that the main process of this node has yet to take."""
+        _replace(trainer, self.state, state)
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        self._findings = state["_findings"]
-        self._worker_results = state.get("_worker_results") or WorkerResults()
+
+def _replace(trainer: Trainer, sent: WorkerResults, results: dict[str, Any]) -> None:
+    """Leave results in a rank. Neither there nor in the main process may earlier ones pass for them."""
+    sent.discard()
+    if trainer.local_rank == 0:
+        with Run.of(trainer).reporting("Results cannot be passed to the main process"):
+            try:
+                sent.leave(results)
+            except BaseException:
+                sent.withdraw()
+                raise
 
 
 class Reporter:
-    """A plug-in with a start message and findings. Its constructor creates ``_finding_store``."""
+    """A plug-in with a start message and findings. Its constructor creates ``_result_store``."""
 
-    _finding_store: FindingStore
+    _result_store: ResultStore
     _message_name: ClassVar[str] = ""
     """The name in messages, if subclasses share it; otherwise that of the class."""
     _own_keys: frozenset[str] | None = None
@@ -65,13 +85,15 @@ class Reporter:
     """Whether it has printed its start message, and not yet its closing one."""
     _early_warnings: Sequence[Finding] = ()
     """Those that were stored when they were found. The closing findings replace them."""
+    _continued_findings: Sequence[Finding] = ()
+    """Those of the trainer's last ``fit``, if this one continues it. They stay if no step is left."""
 
     @property
     def findings(self) -> tuple[Finding, ...]:
         """What the last ``fit`` has found, most severe first."""
         if "findings" in vars(self):
             return cast("tuple[Finding, ...]", vars(self)["findings"])
-        return self._finding_store.read()
+        return self._result_store.read()
 
     @findings.setter
     def findings(self, value: Any) -> None:
@@ -80,8 +102,10 @@ class Reporter:
 
     def _clear_findings(self, trainer: Trainer) -> None:
         """Forget the last run, when a ``fit`` begins."""
-        Run.of(trainer)
-        self._finding_store.write(trainer, ())
+        Run.of(trainer)  # watches the fit from here on
+        is_continued = trainer.global_step > 0 and trainer.ckpt_path is None
+        self._continued_findings = self._result_store.read() if is_continued else ()
+        self._result_store.write(trainer, ())
         self._own_keys = None
         self._is_running = False
         self._early_warnings = ()
@@ -97,7 +121,7 @@ class Reporter:
         """Print and store the start message. Its advice stays a finding, unless one with the same code follows."""
         self._is_running = True
         warnings = self._early_warnings
-        self._finding_store.write(trainer, [*advice, *warnings])
+        self._result_store.write(trainer, [*advice, *warnings])
         instance = self._instance(trainer)
         Run.of(trainer).announce_start(
             instance, message, advice=advice, warnings=warnings, is_custom=is_custom
@@ -127,11 +151,11 @@ class Reporter:
             return
         findings = [*self._lasting_findings(), *warnings]
         self._early_warnings = tuple(warnings)
-        self._finding_store.write(trainer, findings)
+        self._result_store.write(trainer, findings)
         Run.of(trainer).record_warnings(self._instance(trainer), findings)
 
     def _lasting_findings(self) -> list[Finding]:
-        return [each for each in self._finding_store.read() if each not in self._early_warnings]
+        return [each for each in self._result_store.read() if each not in self._early_warnings]
 
     def _findings_so_far(self, trainer: Trainer) -> list[Finding]:  # noqa: ARG002  # for subclasses
         """Return on rank 0 what was measured before an exception, without a collective or a pass."""
@@ -154,8 +178,34 @@ class Reporter:
                 if findings := [each for each in findings if _is_worth_telling(trainer, each)]:
                     report_findings(trainer, self, findings)
             elif findings := self._findings_of_rank(trainer):
-                self._finding_store.write(trainer, findings)
+                self._result_store.write(trainer, findings)
                 run.announce_for_rank(name, findings)
+
+    def _report_without_steps(self, trainer: Trainer) -> None:
+        """Report on a run that had finished before this ``fit``."""
+        with Run.of(trainer).reporting(f"{self._instance(trainer).name} has no closing findings"):
+            if self._continued_findings:
+                report_findings(trainer, self, self._continued_findings)
+            else:
+                self._report_from_checkpoint(trainer)
+
+    def _report_from_checkpoint(self, trainer: Trainer) -> None:
+        """Give the closing message of the run that has saved the checkpoint; called on all ranks."""
+        if trainer.is_global_zero:
+            restored = self._restored_findings(trainer)
+            saved = Run.of(trainer).saved_warnings(self._instance(trainer).name)
+            if findings := [*restored, *_with_other_codes(saved, restored)]:
+                report_findings(trainer, self, findings)
+
+    def _restored_findings(self, trainer: Trainer) -> list[Finding]:
+        """Return on rank 0 what the restored state shows, although ``on_train_start`` has not been called."""
+        return self._findings_so_far(trainer)
+
+    def _add_findings_so_far(self, trainer: Trainer, record: Record) -> None:
+        """Enter what the closing message would say now, on rank 0."""
+        findings = self._findings_so_far(trainer)
+        advice = _with_other_codes(self._lasting_findings(), findings)
+        record.set_findings(self._instance(trainer), [*findings, *advice])
 
     def _instance(self, trainer: Trainer) -> Instance:
         """Return the names under which its results are stored."""
@@ -225,13 +275,17 @@ def report_findings(
     Args:
         closes: Whether no findings follow. Otherwise these last beside the later ones.
     """
-    codes = {finding.code for finding in findings}
-    earlier = plugin._lasting_findings() if closes else plugin._finding_store.read()
-    advice = [each for each in earlier if each.code not in codes]
+    earlier = plugin._lasting_findings() if closes else plugin._result_store.read()
+    advice = _with_other_codes(earlier, findings)
     plugin._is_running = not closes
-    plugin._finding_store.write(trainer, [*findings, *advice])
+    plugin._result_store.write(trainer, [*findings, *advice])
     instance = plugin._instance(trainer)
     Run.of(trainer).announce_end(instance, findings, advice=advice, overhead=overhead, files=files)
+
+
+def _with_other_codes(earlier: Sequence[Finding], later: Sequence[Finding]) -> list[Finding]:
+    codes = {finding.code for finding in later}
+    return [each for each in earlier if each.code not in codes]
 
 
 def _is_worth_telling(trainer: Trainer, finding: Finding) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from copy import deepcopy
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
@@ -15,11 +16,12 @@ from lightning.pytorch.trainer.states import TrainerFn, TrainerStatus
 from lightning.pytorch.utilities import rank_zero_info
 
 from lightning_sgd._inputs.validation import warn_at_user_line
+from lightning_sgd._lightning.bases import TrainerDDPStrategy
 from lightning_sgd._lightning.fit_watcher import FitWatcher
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._run._message import advice_lines, closing_lines, is_verbose, start_line
 from lightning_sgd._run.earlier_results import EarlierResults, send_earlier_results
-from lightning_sgd._run.failure import print_on_any_rank, within_time
+from lightning_sgd._run.failure import Deadline, print_on_any_rank, sigterm_postponed
 from lightning_sgd._run.finding import Finding, capitalized, full_text, sentences
 from lightning_sgd._run.folders import findings_folders, is_remote
 from lightning_sgd._run.rank_findings import leave_findings, left_findings
@@ -40,7 +42,13 @@ _RUNS: WeakValueDictionary[int, Run] = WeakValueDictionary()
 class _Plugin(Protocol):
     """What a run asks of a ``Reporter``."""
 
+    _is_running: bool
+
+    def _add_findings_so_far(self, trainer: Trainer, record: Record) -> None: ...
+
     def _report_failure(self, trainer: Trainer) -> None: ...
+
+    def _report_without_steps(self, trainer: Trainer) -> None: ...
 
 
 class Run:
@@ -49,20 +57,26 @@ class Run:
     Every rank has one, and that of rank 0 prints, stores and uploads.
 
     Attributes:
+        has_no_steps: Whether it resumes a run that had finished. Metrics and files are then left as they are.
         observer: That of the steps, if a plug-in has started one.
         patches: Are removed when training ends.
     """
 
     def __init__(self, trainer: Trainer) -> None:
+        self.has_no_steps = False
         self.observer: StepObserver | None = None
         self.patches = Patches()
         self._trainer = trainer
         self._watcher = FitWatcher(trainer, self)
         self._record = Record()
         self._folders: dict[str, EarlierResults] = {}
+        self._trackers: dict[int, Tracker] = {}  # by `id` of the logger
         self._rank_folder: Path | None = None
         self._findings_of_rank: dict[str, Sequence[Finding]] = {}
         self._reported_failures: set[str] = set()
+        self._saved_warnings: dict[str, Any] = {}
+        self._has_uploaded = False
+        self._deadline: Deadline | None = None
 
     @classmethod
     def of(cls, trainer: Trainer) -> Run:
@@ -82,6 +96,15 @@ class Run:
     def has_failed(self) -> bool:
         """Whether an exception is ending the run."""
         return self._record.status in (Status.FAILED, Status.INTERRUPTED)
+
+    @property
+    def saves_files(self) -> bool:
+        """Whether plug-ins save their figures and tables; the same on all ranks."""
+        return not (self.has_no_steps or getattr(self._trainer, "fast_dev_run", False))
+
+    def has_time(self) -> bool:
+        """Return whether findings may load another sample; they hold an exception back only until a deadline."""
+        return self._deadline is None or self._deadline.allows_more()
 
     # Findings.
 
@@ -105,6 +128,7 @@ class Run:
         self._record.set_findings(instance, [*advice, *warnings])
         text = sentences(str(message), capitalized(full_text(advice)))
         self._announce(instance.name, "start", text, lines)
+        self._store(uploads=bool(advice))
 
     def announce_end(
         self,
@@ -126,11 +150,16 @@ class Run:
         self._record.set_findings(instance, [*findings, *advice], note)
         text = sentences(full_text(findings), note)
         self._announce(instance.name, "end", text, closing_lines(instance.name, findings, files))
+        self._store()
 
     def record_warnings(self, instance: Instance, findings: Sequence[Finding]) -> None:
         """Store and upload the findings of a plug-in while the run continues."""
         self._record.set_findings(instance, findings)
         self._store(uploads=True)
+
+    def saved_warnings(self, name: str) -> list[Finding]:
+        """Return the warnings that a plug-in had when the checkpoint was saved."""
+        return [Finding(**fields) for fields in self._saved_warnings.get(name, ())]
 
     def record_figure(self, key: str, file: str) -> None:
         """Store where a figure is, under a key that begins like the metrics that it belongs to."""
@@ -150,7 +179,6 @@ class Run:
         if printed := f"{name}: {text}" if is_verbose() else "\n".join(lines):
             rank_zero_info(printed, extra={"moment": moment})
         self._record.plugins[name][moment] = text
-        self._store()
 
     # Findings of single ranks, which cannot communicate after an exception.
 
@@ -185,10 +213,10 @@ class Run:
         return [each for each in self._folders.values() if each.target]
 
     def upload(self, send: Callable[[Tracker], None]) -> None:
-        """Send something to the tracker of each logger, and warn once for each that fails."""
-        for logger in self._trainer.loggers:
-            with self.reporting(f"{type(logger).__name__} did not take all results"):
-                send(tracker_of(logger, self._trainer.global_step))
+        """Send files to each tracker that has not failed slowly."""
+        for tracker in self._open_trackers():
+            if not tracker.is_slow:
+                self._send(tracker, send)
 
     def upload_file(self, name: str, content: bytes) -> None:
         """Store a file with the run of each tracker."""
@@ -217,28 +245,87 @@ class Run:
                 folders = findings_folders(self._trainer)
         return folders
 
+    @property
+    def _has_record(self) -> bool:
+        """Whether this rank has something to store. A run without plug-ins may only use the folder."""
+        is_begun = self._record.status is not Status.PENDING
+        has_content = bool(self._record.plugins or self._plugins())
+        return is_begun and has_content and self._trainer.is_global_zero
+
     def _store(self, *, uploads: bool = False) -> None:
         """Write the record. The first one also goes to the trackers, where it replaces that of an earlier run."""
-        record = self._record
-        if record.status is Status.PENDING or not (record.plugins and self._trainer.is_global_zero):
+        self._write()
+        if (uploads or not self._has_uploaded) and not self.has_failed:  # else `close` uploads
+            self._upload_record()
+
+    def _write(self) -> None:
+        if not self._has_record:
             return
-        is_first = "started" not in record.run
-        if is_first:
-            record.begin(self._trainer)
+        if "started" not in self._record.run:
+            self._record.begin(self._trainer)
             self.upload(self._note_tracker)
         for folder in self._record_folders():
             with self.reporting(f"{FINDINGS} cannot be written to {folder}"):
-                self.folder(folder).save(FINDINGS, record.encode())
-        if is_first:
-            for earlier in self.moved_results():
-                self.upload(partial(send_earlier_results, earlier.target))
-        if is_first or uploads:
-            self.upload(lambda tracker: tracker.add_summary(record.summary()))
-            self.upload(lambda tracker: tracker.add_file(FINDINGS, record.encode()))
+                self.folder(folder).save(FINDINGS, self._record.encode())
 
     def _note_tracker(self, tracker: Tracker) -> None:
         if tracker.run_name:
             self._record.trackers.append(tracker.run_name)
+
+    def _upload_record(self) -> None:
+        if not self._has_record:
+            return
+        if not self._has_uploaded:
+            self._has_uploaded = True
+            self.upload(self._watch_tracker)
+            for earlier in self.moved_results():
+                self.upload(partial(send_earlier_results, earlier.target))
+        for tracker in self._open_trackers():
+            self._send_record(tracker, self._record)
+
+    def _send_record(self, tracker: Tracker, record: Record) -> None:
+        # The summary is tried in any case: it has the status, and files often go to another server.
+        self._send(tracker, lambda each: each.add_summary(record.summary()))
+        if not tracker.is_slow:
+            self._send(tracker, lambda each: each.add_file(FINDINGS, record.encode()))
+
+    def _send(self, tracker: Tracker, send: Callable[[Tracker], None]) -> None:
+        with self.reporting(f"{type(tracker.logger).__name__} did not take all results"):
+            tracker.send(send)
+
+    def _open_trackers(self) -> list[Tracker]:
+        trackers = []
+        for logger in self._trainer.loggers:  # a Tuner replaces them for its trials
+            if id(logger) not in self._trackers:
+                self._trackers[id(logger)] = tracker_of(logger, self._trainer)
+            trackers.append(self._trackers[id(logger)])
+        return [each for each in trackers if not each.is_closed]
+
+    def _watch_tracker(self, tracker: Tracker) -> None:
+        tracker.watch_end(self.patches, partial(self._before_tracker_ends, tracker))
+
+    def _before_tracker_ends(self, tracker: Tracker) -> None:
+        """Send the last record now, if the user ends the tracker's run in one of the last hooks."""
+        trainer = self._trainer
+        if tracker.is_closed:
+            return
+        if self.has_failed:
+            self._report_failure()
+            tracker.is_closed = True
+            return
+        record = deepcopy(self._record)
+        is_complete = self._watcher.is_in("on_train_end")
+        for plugin in self._plugins():
+            if plugin._is_running and isinstance(
+                plugin, TrainerDDPStrategy
+            ):  # its hook follows the module's
+                plugin._add_findings_so_far(trainer, record)
+            elif plugin._is_running:
+                is_complete = False
+        if is_complete:
+            record.end(trainer.global_step)
+        self._send_record(tracker, record)
+        tracker.is_closed = is_complete
 
     # The course of the fit, as its watcher tells it.
 
@@ -249,36 +336,65 @@ class Run:
             self._store()
 
     def end_training(self) -> None:
-        """Mark the run as finished."""
-        self._stop_observing()
-        if self._record.status is Status.RUNNING:
-            self._record.end(self._trainer.global_step)
-            self._store(uploads=True)
+        """Mark the run as finished. Hooks that read or copy the record follow, and so may an error."""
+        if self._record.status is Status.PENDING and self._trainer.global_step > 0:
+            self._report_without_steps()
+        self._finish()
 
     def fail(self, error: BaseException) -> None:
-        """Note the first error."""
+        """Mark the run as failed before any hook can block or raise. Uploads would delay the checkpoints."""
         if not self.has_failed:
             self._record.end(self._trainer.global_step, error)
+            with suppress(
+                Exception
+            ):  # nothing may replace the error, also no warning that a filter raises
+                self._write()
 
     def close(self) -> None:
         """Let the plug-ins report after an error, and end the run."""
         try:
-            self.end_training()
+            self._finish()
             if self.has_failed:
-                within_time(self._report_failure)
+                self._report_failure()
         finally:
             del _RUNS[id(self._trainer)]
 
-    def _stop_observing(self) -> None:
+    def state_dict(self) -> dict[str, Any]:
+        """Return the warnings so far by plug-in, for a ``fit`` that resumes this run after its last step."""
+        return self._record.warnings()
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore :meth:`state_dict`."""
+        self._saved_warnings = state
+
+    def _finish(self) -> None:
         self.patches.remove()
         self.observer = None
+        if self._record.status is Status.RUNNING:
+            self._record.end(self._trainer.global_step)
+            self._store(uploads=True)
+
+    def _report_without_steps(self) -> None:
+        """Make the findings of a finished run again, as Lightning calls no hook of training when it resumes one."""
+        self.has_no_steps = True
+        for plugin in self._plugins():
+            plugin._report_without_steps(self._trainer)
+        step = self._trainer.global_step
+        folders = self._record_folders()
+        if not (folders and all(self._record.repeats(folder, step) for folder in folders)):
+            self._record.status = Status.RUNNING
 
     def _report_failure(self) -> None:
-        for plugin in self._plugins():
-            # A filter may turn a warning into an error, which must not cost the others their findings.
-            with suppress(Warning):
-                plugin._report_failure(self._trainer)
-        self._store(uploads=True)
+        self._deadline = deadline = Deadline()
+        with sigterm_postponed():
+            if deadline.wait_for(self._trainer.strategy.root_device):
+                for plugin in self._plugins():
+                    with suppress(Exception):  # as in `fail`
+                        plugin._report_failure(self._trainer)
+            if deadline.was_missed:
+                print_on_any_rank(deadline.describe())
+            with suppress(Exception):
+                self._upload_record()
 
     def _plugins(self) -> list[_Plugin]:
         plugins = *self._trainer.callbacks, self._trainer.strategy  # type: ignore[attr-defined]  # set by a connector

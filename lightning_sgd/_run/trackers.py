@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import tempfile
 import textwrap
-from collections.abc import Mapping
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
 from io import BytesIO
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
@@ -12,17 +16,27 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 import numpy as np
 from lightning.pytorch.loggers import Logger, MLFlowLogger, TensorBoardLogger, WandbLogger
 
+from lightning_sgd._lightning.launchers import call_at_exit_of_rank
 from lightning_sgd._lightning.modules import prefixed_key
 from lightning_sgd._lightning.namespaces import is_instance
+from lightning_sgd._run.finding import SEVERITIES
 from lightning_sgd._run.folders import FILE_LOGGERS, save_file
 
 if TYPE_CHECKING:
+    from lightning.pytorch import Trainer
     from matplotlib.figure import Figure
+
+    from lightning_sgd._lightning.patches import Patches
 
 Summary: TypeAlias = Mapping[str, str | int]
 """The status of the run, its number of warnings, and the findings of each plug-in as text."""
 MAX_TAG = 5000
 """Characters of a tag in MLflow."""
+SLOW_SECONDS = 2.0
+"""An upload that fails after so long has been retried or has timed out, and so would the next."""
+MLFLOW_RETRIES = "MLFLOW_HTTP_REQUEST_MAX_RETRIES"
+NUM_RETRIES = 3
+"""Of our requests to MLflow, which then fail after about 14 s. Its default of 7 takes four minutes."""
 MAX_TEXT_LINES = 65
 """Lines of a table in TensorBoard, whose page does not scroll through long texts."""
 
@@ -36,19 +50,44 @@ class Picture(NamedTuple):
 
 
 class Tracker:
-    """A logger of an unknown kind, which gets figures if it has a method for them."""
+    """A logger of an unknown kind during one run. It gets figures if it has a method for them.
+
+    Attributes:
+        is_slow: Whether an upload has failed slowly, so that it gets no more files.
+        is_closed: Whether the user has ended the tracker's run, which had all findings.
+    """
 
     takes_files = False
 
-    def __init__(self, logger: Any, step: int) -> None:
+    def __init__(self, logger: Any, trainer: Trainer) -> None:
         self.logger = logger
-        self.step = step
+        self.trainer = trainer
+        self.is_slow = False
+        self.is_closed = False
 
     @property
     def run_name(self) -> str:
         """The tracker's run, which several fits may share; empty unless a later file replaces an earlier one there."""
         is_stored = self.takes_files and not is_instance(self.logger, FILE_LOGGERS)
         return str(self.logger.version) if is_stored else ""
+
+    def send(self, upload: Callable[[Tracker], None]) -> None:
+        """Make an upload, and note if it fails slowly."""
+        begin = time.monotonic()
+        try:
+            upload(self)
+        except Exception as error:
+            seconds = time.monotonic() - begin
+            if seconds < SLOW_SECONDS:
+                raise
+            self.is_slow = True
+            raise TimeoutError(
+                f"an upload failed after {seconds:.0f} s, so further files stay in the run's folder. "
+                f"{type(error).__name__}: {error}"
+            ) from error
+
+    def watch_end(self, patches: Patches, before_end: Callable[[], None]) -> None:
+        """Call a function before the user ends the tracker's run, if nothing can be sent after that."""
 
     def add_summary(self, summary: Summary) -> None:
         """Show the findings so far, in place of earlier ones."""
@@ -60,9 +99,11 @@ class Tracker:
         """Show a figure."""
         add_figure = getattr(getattr(self.logger, "experiment", None), "add_figure", None)
         if add_figure is not None:
-            add_figure(key, picture.figure, self.step)
+            add_figure(key, picture.figure, self.trainer.global_step)
         elif hasattr(self.logger, "log_image"):
-            self.logger.log_image(key, [picture.path or picture.figure], step=self.step)
+            self.logger.log_image(
+                key, [picture.path or picture.figure], step=self.trainer.global_step
+            )
 
 
 class TensorBoard(Tracker):
@@ -84,12 +125,12 @@ class TensorBoard(Tracker):
 
         # `add_figure` would draw it again.
         pixels = np.asarray(Image.open(BytesIO(picture.png)).convert("RGB"))
-        self.logger.experiment.add_image(key, pixels, self.step, dataformats="HWC")
+        self.logger.experiment.add_image(key, pixels, self.trainer.global_step, dataformats="HWC")
 
     def _add_text(self, tag: str, text: str) -> None:
         # TensorBoard renders Markdown, but not in an indented block. Names of layers and files stay as they are.
         block = "".join(f"    {line}\n" for line in text.splitlines())
-        self.logger.experiment.add_text(tag, block, self.step)
+        self.logger.experiment.add_text(tag, block, self.trainer.global_step)
         self.logger.experiment.flush()
 
 
@@ -98,9 +139,25 @@ class Wandb(Tracker):
 
     takes_files = True
 
+    def watch_end(self, patches: Patches, before_end: Callable[[], None]) -> None:
+        run = self.logger.experiment
+        if not run.disabled:
+            patches.replace(run, "finish", partial(_call_in_turn, before_end, run.finish))
+            call_at_exit_of_rank(self.trainer, self._flush)
+
+    def _flush(self) -> None:
+        """Complete a run that this process has started. One of the main process stays open."""
+        import wandb
+
+        wandb.teardown(exit_code=0 if self.trainer.state.finished else 1)
+
     def add_summary(self, summary: Summary) -> None:
-        values = {prefixed_key(self.logger, f"findings/{key}"): x for key, x in summary.items()}
-        self.logger.experiment.summary.update(values)
+        prefix = prefixed_key(self.logger, "findings/")
+        values = {prefix + key: value for key, value in summary.items()}
+        shown = self.logger.experiment.summary
+        for key in _outdated(dict(shown), values, prefix):
+            del shown[key]
+        shown.update(values)
 
     def add_file(self, name: str, content: bytes) -> None:
         run = self.logger.experiment
@@ -113,10 +170,21 @@ class MLflow(Tracker):
 
     takes_files = True
 
+    def send(self, upload: Callable[[Tracker], None]) -> None:
+        with _few_retries():
+            super().send(upload)
+
     def add_summary(self, summary: Summary) -> None:
-        for key, value in summary.items():
-            tag = prefixed_key(self.logger, f"findings.{key}")
-            self.logger.experiment.set_tag(self.logger.run_id, tag, str(value)[:MAX_TAG])
+        client = self.logger.experiment
+        run_id = self.logger.run_id
+        prefix = prefixed_key(self.logger, "findings.")
+        tags = {prefix + key: str(value)[:MAX_TAG] for key, value in summary.items()}
+        shown = client.get_run(run_id).data.tags
+        for tag in _outdated(shown, tags, prefix):
+            client.delete_tag(run_id, tag)
+        for tag, value in tags.items():
+            if shown.get(tag) != value:
+                client.set_tag(run_id, tag, value)
 
     def add_file(self, name: str, content: bytes) -> None:
         with tempfile.TemporaryDirectory() as folder:
@@ -132,7 +200,34 @@ TRACKERS: Mapping[type[Logger], type[Tracker]] = {
 }
 
 
-def tracker_of(logger: Logger, step: int) -> Tracker:
-    """Return what hands results to a logger, at an optimizer step."""
+def tracker_of(logger: Logger, trainer: Trainer) -> Tracker:
+    """Return what hands results to a logger."""
     kinds = (kind for base, kind in TRACKERS.items() if is_instance(logger, base))
-    return next(kinds, Tracker)(logger, step)
+    return next(kinds, Tracker)(logger, trainer)
+
+
+def _outdated(shown: Mapping[str, Any], current: Mapping[str, Any], prefix: str) -> list[str]:
+    """Return the keys under which a tracker shows findings that no longer hold. The user's own keys stay."""
+    verdicts = tuple(f"[{severity}, " for severity in SEVERITIES)
+    others = (key for key in shown if key.startswith(prefix) and key not in current)
+    return [key for key in others if str(shown[key]).startswith(verdicts)]
+
+
+def _call_in_turn(
+    first: Callable[[], None], second: Callable[..., Any], *args: Any, **kwargs: Any
+) -> Any:
+    first()
+    return second(*args, **kwargs)
+
+
+@contextmanager
+def _few_retries() -> Iterator[None]:
+    """Limit the retries of MLflow's client, which has no argument for them, unless the user has chosen a number."""
+    if MLFLOW_RETRIES in os.environ:
+        yield
+        return
+    os.environ[MLFLOW_RETRIES] = str(NUM_RETRIES)
+    try:
+        yield
+    finally:
+        os.environ.pop(MLFLOW_RETRIES, None)

@@ -67,10 +67,10 @@ def gather_within(trainer: Trainer, numbers: list[float], seconds: float) -> lis
 
 
 def gather_texts(trainer: Trainer, text: str) -> list[str]:
-    """Gather a string from every rank."""
+    """Gather a string from every rank; it may be a path that is not UTF-8."""
     device = trainer.strategy.root_device
-    contents = gather_bytes(text.encode(), trainer.world_size, device)
-    return [content.decode(errors="replace") for content in contents]
+    contents = gather_bytes(text.encode(errors="surrogateescape"), trainer.world_size, device)
+    return [content.decode(errors="surrogateescape") for content in contents]
 
 
 def gather_bytes(

@@ -25,7 +25,7 @@ from lightning_sgd._lightning.plugins import keep_batchnorm
 from lightning_sgd._run.checks import check_data_loader, check_folders
 from lightning_sgd._run.finding import Finding
 from lightning_sgd._run.preflight import preflight
-from lightning_sgd._run.reporter import FindingStore, Reporter, has_override, report_findings
+from lightning_sgd._run.reporter import Reporter, ResultStore, has_override, report_findings
 from lightning_sgd.functional.distributed.traffic import Traffic
 from lightning_sgd.strategies._checkpoints.contents import Layout
 from lightning_sgd.strategies._checkpoints.placement import sharded_for
@@ -113,7 +113,7 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         self._layout, self._checkpoints = ReplicaLayout(timeout), RankCheckpoints(self)
         self._evaluation, self._grace_period = Evaluation(self, self._layout), GracePeriod()
         self._loaders = FailedLoaders()
-        self._finding_store = FindingStore()
+        self._result_store = ResultStore()
 
     @cached_property
     def _phases(self) -> Step:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 import secrets
 from collections.abc import Mapping
-from multiprocessing.context import get_spawning_popen
 from typing import Any
 
+from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd._run.worker_results import WorkerResults
 from lightning_sgd.strategies._checkpoints.contents import KEY
 from lightning_sgd.strategies._comm.collectives import Collectives
@@ -34,6 +34,7 @@ class PrivacyLedger:
     @property
     def total(self) -> float:
         """The cost of all votes; infinite if any had no noise."""
+        self._merge(self._worker_results.take() or {})
         return sum(self._costs.values())
 
     @property
@@ -44,6 +45,11 @@ class PrivacyLedger:
     def begin(self, exchange: Collectives | None) -> None:
         """Open the entry of a run, and read what earlier ones have spent in other processes; a collective."""
         self._merge(self._worker_results.peek() or {})
+        if self._worker_results.is_lost:
+            warn_at_user_line(
+                "The privacy budget leaves out the votes of an earlier fit, whose ranks' file in the temporary folder "
+                "is lost. Resume from a checkpoint of that fit to include them."
+            )
         number = secrets.randbits(63)  # which no seed repeats
         self._fit = str(number if exchange is None else exchange.gather_numbers([number])[0][0])
 
@@ -78,13 +84,3 @@ class PrivacyLedger:
     def state_dict(self) -> dict[str, float]:
         """Return the cost of each run."""
         return dict(self._costs)
-
-    def __getstate__(self) -> dict[str, Any]:
-        """Let a spawned rank report back. Any other copy continues from the present total, with a file of its own."""
-        if get_spawning_popen() is not None:
-            return vars(self)
-        self._merge(self._worker_results.peek() or {})
-        return {"_costs": self._costs, "_fit": self._fit}
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update({"_worker_results": WorkerResults()} | state)

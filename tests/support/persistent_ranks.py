@@ -8,6 +8,7 @@ A rank that fails, or leaves a patch or its store behind, is replaced.
 
 from __future__ import annotations
 
+import copyreg
 import gc
 import io
 import os
@@ -19,6 +20,7 @@ import time
 import traceback
 import warnings
 from contextlib import ExitStack, contextmanager
+from ctypes import c_bool
 from dataclasses import dataclass, field
 from importlib import import_module
 from multiprocessing.connection import Pipe, wait
@@ -120,7 +122,9 @@ def dumps(value):
     """Pickle closures too, and keep tensors that share a storage together."""
     with pytest.MonkeyPatch.context() as patch:
         # As after a fork, and unlike a copy, a plug-in reports its findings to the original.
-        patch.setattr("lightning_sgd._run.reporter.get_spawning_popen", object)
+        patch.setattr("lightning_sgd._run.worker_results.get_spawning_popen", object)
+        # Shared memory cannot reach a running process, so only real ranks can lose their results.
+        patch.setitem(copyreg.dispatch_table, c_bool, lambda flag: (c_bool, (flag.value,)))
         torch.save(value, buffer := io.BytesIO(), pickle_module=cloudpickle, pickle_protocol=5)
     return buffer.getvalue()
 
