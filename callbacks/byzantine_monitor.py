@@ -15,7 +15,7 @@ from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, capitalized, sentences, with_caveat
 from lightning_sgd._run.protocols import Faults, ReportsAggregation, StepReport
 from lightning_sgd._system.terminal import printable
@@ -275,7 +275,7 @@ class ByzantineMonitor(Monitor):
             return ""
         return f"nothing to measure with {type(trainer.strategy).__name__}; use ByzantineStrategy."
 
-    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> MessageLike:
         """Describe what is measured."""
         alarm = ""
         if self.alarm_share is not None:

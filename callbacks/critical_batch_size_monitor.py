@@ -13,6 +13,7 @@ from torch.optim import SGD, Adam, AdamW
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
+from lightning_sgd._run._message import MessageLike
 from lightning_sgd._run.finding import Finding, same_data, sentences, with_advice
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd.callbacks._monitoring.collected import Collected
@@ -233,7 +234,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
         self.history.discard(step)
         return {}
 
-    def _describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> MessageLike:
         """Return how many gradients are collected."""
         return "noise scale from " + super()._describe_sample(trainer, pl_module)
 

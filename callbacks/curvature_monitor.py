@@ -9,6 +9,7 @@ from typing import ClassVar
 from lightning.pytorch import LightningModule, Trainer
 
 from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._run._message import MessageLike
 from lightning_sgd._run.finding import Finding, result
 from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.callbacks._monitoring.messages import not_measured
@@ -99,7 +100,7 @@ class CurvatureMonitor(Monitor):
         names = ", ".join(type(optimizer).__name__ for optimizer in trainer.optimizers)
         return f"nothing to measure with {names or 'no optimizer'}; use MLBFGS."
 
-    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> MessageLike:
         """Describe what is measured."""
         optimizer = _optimizer(trainer)
         if optimizer is None:

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, full_text, result, with_advice, with_details
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector, GradientSource
 from lightning_sgd.callbacks._monitoring.gradient_monitor import GradientMonitor
@@ -219,7 +219,7 @@ class GaussianityMonitor(GradientMonitor):
             )
         return super().obstacle(trainer, pl_module)
 
-    def _describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> MessageLike:
         """Return how many gradients are collected, and how many directions tested."""
         tests = self.settings.num_directions
         num = min(tests, self.collector.coordinates(pl_module).num_coordinates)

@@ -14,7 +14,7 @@ from torch.nn.parameter import is_lazy
 from lightning_sgd._inputs._errors import foreign_code
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, warn_outside_intended_use
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, result, with_caveat
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._run.protocols import GivesVotes, refuse_cut_gradients
@@ -189,7 +189,7 @@ class GradientErrorMonitor(Monitor):
             return None
         return fit_error_model(self.grad_sq, self.err_sq, self.problem, self.quantile)
 
-    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> MessageLike:
         """Return the compressor and the number of parameters."""
         params = [param for param in pl_module.parameters() if param.requires_grad]
         what = f"error of {self._name} on the gradients of"

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
+from lightning_sgd._run._message import MessageLike
 from lightning_sgd._run.finding import Finding, with_advice, with_details
 from lightning_sgd._tensors.distributed import gather_texts
 from lightning_sgd.callbacks._monitoring.collected import Collected
@@ -223,7 +224,7 @@ class TailIndexMonitor(StepMonitor):
         findings, files = super()._conclude(trainer, pl_module)
         return self._with_norms(findings, trainer), files
 
-    def _describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> MessageLike:
         """Name the source."""
         return "tail index from " + super()._describe_sample(trainer, pl_module)
 

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import Words, expect
+from lightning_sgd._run._message import MessageLike
 from lightning_sgd._run.finding import Finding, diverged, result, with_details
 from lightning_sgd._tensors.distributed import reduce_sum
 from lightning_sgd._tensors.shards import free_gathered_weights, full_tensor, refuse_flattened_model
@@ -180,7 +181,7 @@ class TeacherAlignmentMonitor(Monitor):
         self.angles.add(trainer.global_step, {str(j): angle for j, angle in enumerate(angles)})
         return values
 
-    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> MessageLike:
         """Return what is compared with what."""
         num_students, num_teachers = self._layer.shape[0], len(self._reference)
         return f"angles of the {num_students} neurons of `{self._layer.name}` to the {num_teachers} of {self._source}"

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import Words, expect, expect_one_of, expect_whole
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, result, with_details
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors._rendezvous import collective
@@ -256,7 +256,7 @@ class TitrationMonitor(Monitor):
             return f"the validation loader chooses or prepares its samples itself; {remedy}"
         return self._unsupported
 
-    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> MessageLike:
         """Return what gets how much noise."""
         what = "validation samples" if self.probes == "validation" else "noise images"
         low, high = min(self.settings.sigmas), max(self.settings.sigmas)

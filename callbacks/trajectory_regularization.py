@@ -17,7 +17,7 @@ from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, is_finite_at_least
 from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, result
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.protocols import refuse_cut_gradients
@@ -231,7 +231,7 @@ class TrajectoryRegularization(Reporter, TrainerCallback):
             handle.remove()
         self._handles = []
 
-    def _announcement(self) -> str:
+    def _announcement(self) -> MessageLike:
         strengths = dict.fromkeys(f"{s:g}" for loop in self._loops for s in loop.strengths)
         params = [param for loop in self._loops for param in loop.params if param.requires_grad]
         memory = "one copy of the trainable parameters"  # lazy modules have no shapes yet

@@ -33,7 +33,8 @@ sgd = partial(torch.optim.SGD, lr=0.05)
 
 def test_parts_survive_concatenation():
     message = "a" + detail(" b", " B") + (" c" + detail(" d")) + "."
-    assert message == "a b c d."
+    assert str(message) == "a b c d."
+    assert not isinstance(message, str)
     assert start_line("M", message) == "M: a B c."
     assert start_line("M", detail("stored")) == ""
 

@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Protocol
 from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._tensors.samples import has_plain_batches, loader_batch_size
 from lightning_sgd.callbacks._monitoring.extra_batches import can_draw
 from lightning_sgd.callbacks._monitoring.gradient_collector import NUM_TIMED, GradientCollector
@@ -73,7 +73,7 @@ class Collected(Recorder):
         """Why the last sample holds no two gradients."""
         return self.collector.trouble
 
-    def describe(self, trainer: Trainer) -> str:
+    def describe(self, trainer: Trainer) -> MessageLike:
         """Say what is collected, and why ``auto`` has chosen it."""
         num_passes = self._monitor.schedule.sizes.full
         collected = self.collector.describe(trainer, trainer.lightning_module, num_passes)

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from lightning_sgd._inputs.validation import expect, expect_one_of, warn_no_effect
 from lightning_sgd._lightning.namespaces import is_instance
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._tensors.batches import clone_batch, tensors_in
 from lightning_sgd._tensors.devices import seed_torch
 from lightning_sgd._tensors.distributed import reduce_max
@@ -187,7 +187,9 @@ class GradientCollector:
             return self.steps.obstacle(trainer, pl_module)
         return obstacle_to_extra_batches(trainer, pl_module, self.loss_fn, can_keep=True)
 
-    def describe(self, trainer: Trainer, pl_module: LightningModule, num_passes: int) -> str:
+    def describe(
+        self, trainer: Trainer, pl_module: LightningModule, num_passes: int
+    ) -> MessageLike:
         """Return what is collected, for the start message."""
         num, ranks = self.coordinates(pl_module).num_coordinates, trainer.world_size
         of_ranks = f" on each of {ranks} ranks" if ranks > 1 else ""

@@ -11,7 +11,7 @@ from lightning.pytorch.strategies import DeepSpeedStrategy
 
 from lightning_sgd._lightning.loops import is_accumulating
 from lightning_sgd._lightning.namespaces import is_instance
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import (
     Finding,
     diverged,
@@ -92,7 +92,7 @@ class GradientMonitor(Monitor):
         """Return the start message, where gradients can be collected."""
         return str(self._describe_sample(trainer, pl_module))
 
-    def _describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> MessageLike:
         return self._recorder.describe(trainer)
 
     def obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
@@ -149,7 +149,7 @@ class GradientMonitor(Monitor):
         loss_fn = getattr(self.collector.loss_fn, "__name__", None)
         return {**self.collector.settings, "loss_fn": loss_fn, **super().identity()}
 
-    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> MessageLike:
         """Return how many gradients are collected, and why the first ones gave no result."""
         describe = self.describe_sample if self._has_custom_start() else self._describe_sample
         sample = describe(trainer, pl_module)

@@ -21,7 +21,7 @@ from lightning_sgd._lightning.bases import expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._lightning.loops import call_hook
 from lightning_sgd._lightning.namespaces import is_instance
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import (
     CUSTOM,
     Finding,
@@ -38,6 +38,7 @@ from lightning_sgd._run.observer import observe
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._run.reporter import has_override, report_findings
+from lightning_sgd._system.terminal import printable
 from lightning_sgd._tensors._rendezvous import meet
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd.callbacks._monitoring import messages
@@ -135,7 +136,7 @@ class Monitor(GuardedCallback):
         """Measure only what takes a fraction of the time; called where ``self.schedule.has_cheap_look``."""
         raise NotImplementedError  # not abstract: most monitors have none
 
-    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> MessageLike:
         """Return what is going to be measured, with its details marked."""
         raise NotImplementedError  # not abstract: a user's subclass overrides `describe_start`
 
@@ -149,7 +150,7 @@ class Monitor(GuardedCallback):
 
     def describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return what is going to be measured, to begin the start message."""
-        return str(self._describe_start(trainer, pl_module))
+        return printable(self._describe_start(trainer, pl_module))
 
     def describe_end(self, trainer: Trainer, pl_module: LightningModule) -> str:
         """Return the full text of the findings. What an override returns is printed whole."""
@@ -520,16 +521,17 @@ class Monitor(GuardedCallback):
         self._is_waiting = False
         if self._last_count is None:
             self._look_if_affordable(trainer, pl_module)
-        name, sentence = type(self).__name__, self.idle_reason(trainer, pl_module)
+        idle_reason = self.idle_reason(trainer, pl_module)
         # Lazy modules only delay the measurements.
-        self._warning = "" if any(map(is_lazy, pl_module.parameters())) else sentence
-        is_custom = not sentence and self._has_custom_start()
-        if not sentence:
+        self._warning = "" if any(map(is_lazy, pl_module.parameters())) else idle_reason
+        is_custom = not idle_reason and self._has_custom_start()
+        sentence: MessageLike = idle_reason
+        if not idle_reason:
             cost = messages.describe_cost(self.schedule.look_cost, self._num_bytes)
             how = f", {self._describe_interval(trainer)}{cost and f', {cost} per full measurement'}"
             where = f"; values go to {logger_names(trainer)}"
             if is_custom:
-                what = self.describe_start(trainer, pl_module).removesuffix(".")
+                what: MessageLike = self.describe_start(trainer, pl_module).removesuffix(".")
             else:
                 what = self._describe_start(trainer, pl_module)
             sentence = what + detail(how + where) + "."
@@ -540,7 +542,7 @@ class Monitor(GuardedCallback):
         if self._warning:  # leaves its keys to a later instance
             self._own_keys = frozenset(self._last_values)
         if self._warning and trainer.is_global_zero:
-            warn_no_effect(f"{name} is idle: {self._warning}")
+            warn_no_effect(f"{type(self).__name__} is idle: {self._warning}")
 
     def _interval_in_steps(self, trainer: Trainer) -> float:
         if self.unit == "step":

@@ -17,7 +17,7 @@ from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._lightning.patches import Patches
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, result, with_advice
 from lightning_sgd._run.log import logger_names
 from lightning_sgd._run.preflight import preflight
@@ -364,7 +364,7 @@ class AdversarialTraining(Reporter, TrainerCallback):
 
     # Messages.
 
-    def _announcement(self, trainer: Trainer) -> str:
+    def _announcement(self, trainer: Trainer) -> MessageLike:
         attack, passes = self.attack, self.attack.steps
         part = "" if self.ratio == 1 else f" of {self.ratio:.0%} of the samples"
         cost = {

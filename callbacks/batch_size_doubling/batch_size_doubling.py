@@ -22,7 +22,7 @@ from lightning_sgd._inputs.validation import (
 )
 from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, result
 from lightning_sgd._run.length import count_steps
 from lightning_sgd._run.log import log_metrics
@@ -507,7 +507,7 @@ class BatchSizeDoubling(Reporter, TrainerCallback):
             self._data.restore()
         self._growth, self._data = None, None
 
-    def _introduction(self) -> str:
+    def _introduction(self) -> MessageLike:
         every = self.unit if self.every == 1 else f"{self.every} {self.unit}s"
         how = f"doubled after every {every}"
         if self.plan is not None:

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, with_advice, with_details
 from lightning_sgd._run.folders import log_folder
 from lightning_sgd._run.metric_keys import under_duplicate_keys
@@ -302,7 +302,7 @@ class CommunicationMonitor(Monitor):
         own = {f"comm/{name}": x for name, x in values.items() if name not in left_to_strategy}
         return own | duplicates
 
-    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> MessageLike:
         """Return what is counted, and by whom."""
         assert self.source is not None
         every = self.distance_every_n_looks

@@ -15,7 +15,7 @@ from lightning_sgd._inputs._errors import deliberate
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import warn_at_user_line, warn_no_effect
 from lightning_sgd._lightning.signals import is_requeueing
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, with_caveat, with_details
 from lightning_sgd._run.run import Run
 from lightning_sgd._tensors.batches import map_leaves
@@ -219,7 +219,7 @@ class HardSampleMonitor(Monitor):
         values = len(scores) / len(self._table.counts), float(scores.mean()), float(scores.max())
         return dict(zip(self.metric_keys, values, strict=True))
 
-    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> MessageLike:
         """Say how many samples are scored."""
         return f"scores {len(self._table.counts)} samples" + detail(
             " by their mean loss, summarized"

@@ -21,6 +21,7 @@ from torch.utils.data import DataLoader
 from lightning_sgd._inputs._errors import deliberate
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, warn_outside_intended_use
+from lightning_sgd._run._message import MessageLike
 from lightning_sgd._run.finding import Finding, result
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors.batches import clone_batch
@@ -233,7 +234,7 @@ class InputSpanMonitor(Monitor):
             for quantity, value in zip(QUANTITIES, row, strict=True)
         }
 
-    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> MessageLike:
         """Return how many layers are measured."""
         return f"spans of the inputs of {_count(len(self.layers))}, from up to {self._num_batches} batches"
 

@@ -9,14 +9,16 @@ from typing import Any
 from lightning.pytorch import Trainer
 
 from lightning_sgd._inputs.validation import warn_no_effect
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.length import num_training_epochs
 from lightning_sgd._run.log import logger_names
 from lightning_sgd.callbacks._monitoring.batch_norms import batch_norms
 from lightning_sgd.sampling import PrioritySampler
 
 
-def describe_start(trainer: Trainer, sampler: PrioritySampler, settings: Mapping[str, Any]) -> str:
+def describe_start(
+    trainer: Trainer, sampler: PrioritySampler, settings: Mapping[str, Any]
+) -> MessageLike:
     """Return the start message, given the arguments of the callback."""
     score, selection, beta_end = settings["score"], settings["selection"], settings["beta_end"]
     score = score if isinstance(score, str) else score.__name__

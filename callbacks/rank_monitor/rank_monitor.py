@@ -23,7 +23,7 @@ from lightning_sgd._inputs.validation import (
     warn_outside_intended_use,
 )
 from lightning_sgd._lightning.loops import is_accumulating
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, with_caveat, with_details
 from lightning_sgd._run.preflight import ENOUGH_LOOKS
 from lightning_sgd._tensors.distributed import reduce_sum
@@ -531,7 +531,7 @@ class RankMonitor(Monitor):
             if isinstance(matrix, LoRAUpdate)
         }
 
-    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> MessageLike:
         """Return the measures and the number of matrices."""
         names = ", ".join(key for key in self.spectra.keys if key != NORM)
         said = detail(names, "rank") + f" of {len(self.matrices)} weight matrices"

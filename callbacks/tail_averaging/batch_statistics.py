@@ -9,7 +9,7 @@ from lightning.pytorch.trainer.states import TrainerFn
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.observer import observe
 from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.callbacks._monitoring.batch_norms import (
@@ -105,19 +105,19 @@ class AverageStatistics:
             average_over_ranks(list(self.values.values()), trainer)
             self.num_updates = num_updates
 
-    def describe(self, module: nn.Module) -> str:
+    def describe(self, module: nn.Module) -> MessageLike:
         """Return the clause of the start message that says where the statistics come from, if there are any."""
         if all(map(is_frozen, batch_norms(module).values())):
             return ""
-        how = {
+        policies: dict[str, MessageLike] = {
             "recalibrate": "recomputed" + detail(f" from up to {self._num_batches} extra batches"),
             "average": "averaged, too",
             "keep": "those of the last step",
-        }[self._policy]
+        }
         reason = "" if self._obstacle is None else f", because {self._obstacle}"
         if isinstance(self._obstacle, NeedsLossFunction):  # an argument of the monitors only
             reason = ", because `training_step` has effects that an extra pass could not undo"
-        return "; batch statistics " + how + detail(reason)
+        return "; batch statistics " + policies[self._policy] + detail(reason)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the estimates, and what they hold for."""

@@ -4,25 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, diverged, result
 from lightning_sgd.callbacks.tail_averaging.averaged_weights import AveragedWeights
 
 
 def describe_average(
     weights: AveragedWeights, every_n_steps: int, since: str, use_for: Sequence[str]
-) -> str:
+) -> MessageLike:
     """Say which weights are averaged, and what the average is used for."""
     every = "every step" if every_n_steps == 1 else f"every {every_n_steps} steps"
-    what = {
+    kinds: dict[str, MessageLike] = {
         "tail": f"averages the weights {since}",
         "anytime": "averages the weights over the latest half"
         + detail(" to three quarters", " or more")
         + " of the run",
         "ema": f"EMA of the weights {since}, decay {weights.decay:g}",
-    }[weights.kind]
+    }
     used = f"used for {', '.join(use_for)}" if use_for else "not used for evaluation"
-    return what + detail(f", updated {every}; {used}")
+    return kinds[weights.kind] + detail(f", updated {every}; {used}")
 
 
 def judge_average(

@@ -27,6 +27,7 @@ from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._lightning.loops import before_end_hooks
 from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._run._message import MessageLike
 from lightning_sgd._run.finding import Finding, result
 from lightning_sgd._run.length import num_training_steps
 from lightning_sgd._run.preflight import preflight
@@ -605,7 +606,7 @@ class TailAveraging(Reporter, TrainerCallback):
         self._patches.remove()
         self._module_weights.end_evaluation()
 
-    def _introduction(self, pl_module: LightningModule) -> str:
+    def _introduction(self, pl_module: LightningModule) -> MessageLike:
         since = f"from step {self._first_step + 1} on"
         if self._counts_batches(pl_module):
             since = f"in the last {1 - self.start:.0%} of the batches"

@@ -20,7 +20,7 @@ from lightning_sgd._inputs.validation import (
     expect_whole,
     is_finite_at_least,
 )
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, diverged, result, sentences, with_details
 from lightning_sgd._run.preflight import steps_left
 from lightning_sgd._tensors.distributed import gather_numbers, reduce_max
@@ -305,7 +305,7 @@ class TangentKernelMonitor(Monitor):
         self.outcomes.append([now.time, *found.values()])
         return found
 
-    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> str:
+    def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> MessageLike:
         """Return what is measured."""
         step, _ = descent_step(trainer, pl_module, self.lr)
         only = "" if step else f", without a forecast, because {self._no_step(trainer)}"

@@ -22,7 +22,7 @@ from lightning_sgd._inputs.validation import (
 )
 from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, result
 from lightning_sgd._run.log import is_log_due, log_metrics, logger_names
 from lightning_sgd._run.observer import observe
@@ -475,7 +475,7 @@ class WeightRescaling(Reporter, TrainerCallback):
         for own in self._optimizers:
             own.release()
 
-    def _describe_start(self, trainer: Trainer) -> str:
+    def _describe_start(self, trainer: Trainer) -> MessageLike:
         values = detail(f"; values go to {logger_names(trainer)}") + "."
         num = len(self._layers)
         if not num and self._unchecked:

@@ -6,7 +6,7 @@ import math
 from statistics import fmean, median, pvariance
 from typing import Any
 
-from lightning_sgd._claims.record import Claim, Finding, Query, at, gain, of_study, over
+from lightning_sgd._claims.record import Claim, Quantity, Query, at, gain, of_study, over
 
 BASE = "Batch size 16"
 
@@ -78,25 +78,25 @@ CLAIMS = (
         "Smaller batches, higher learning rates and more weight decay lower the rank of the weights.",
         "study_rank",
         (
-            Finding(
+            Quantity(
                 "effective rank {:+.1f} at batch size 16 vs. 64",
                 rank_change("Batch size 64, same epochs"),
                 high=-5,
                 otherwise="smaller batches do not lower it at equal epochs",
             ),
-            Finding(
+            Quantity(
                 "{:+.1f} with four times the learning rate",
                 rank_change("Quarter of the learning rate"),
                 high=-5,
                 otherwise="the learning rate has a small effect",
             ),
-            Finding(
+            Quantity(
                 "{:+.1f} with weight decay",
                 rank_change("No weight decay"),
                 high=-5,
                 otherwise="weight decay has no effect",
             ),
-            Finding(
+            Quantity(
                 "{:+.1f} at batch size 16 vs. 64 for the same number of steps",
                 rank_change("Batch size 64, same steps"),
                 high=-5,
@@ -109,14 +109,14 @@ CLAIMS = (
         "Low rank has only a marginal effect on test accuracy.",
         "study_rank",
         (
-            Finding(
+            Quantity(
                 "test accuracy {:+.1f} points with weight decay",
                 gain(BASE, "No weight decay"),
                 low=-2,
                 high=2,
                 otherwise="the effect is large",
             ),
-            Finding("effective rank {:+.1f}", rank_change("No weight decay")),
+            Quantity("effective rank {:+.1f}", rank_change("No weight decay")),
         ),
     ),
     Claim(
@@ -124,13 +124,13 @@ CLAIMS = (
         "Gradient noise is heavy-tailed: its tail index is far below 2.",
         "study_gradient_noise",
         (
-            Finding(
+            Quantity(
                 "tail index {:.2f}",
                 of_study("Batch size 256", "pooled index"),
                 high=1.5,
                 otherwise="the tail index is close to 2",
             ),
-            Finding(
+            Quantity(
                 "{:.2f} for Gaussian noise of the same covariance",
                 of_study("Gaussian noise", "pooled index"),
                 low=1.8,
@@ -144,13 +144,13 @@ CLAIMS = (
         "The tail index hardly depends on the batch size.",
         "tail_index_digits",
         (
-            Finding(
+            Quantity(
                 "tail index varies by {:.2f} late in training",
                 width("pooled", step=3000),
                 high=0.2,
                 otherwise="it depends on the batch size",
             ),
-            Finding(
+            Quantity(
                 "by {:.2f} when estimated per coordinate",
                 width("coordinate", step=3000),
                 high=0.3,
@@ -163,7 +163,7 @@ CLAIMS = (
         "The tail index depends on the width and the depth of the network.",
         "study_tail_index",
         (
-            Finding(
+            Quantity(
                 "tail index varies by {:.2f} over four networks and three seeds",
                 width("pooled index", of="runs"),
                 low=0.5,
@@ -176,13 +176,13 @@ CLAIMS = (
         "Early in training, random projections of gradient noise are Gaussian at batch size 256.",
         "study_gradient_noise",
         (
-            Finding(
+            Quantity(
                 "smallest p-value {:.2f}",
                 of_study("Batch size 256", "p-value", min),
                 low=0.01,
                 otherwise="normality is rejected",
             ),
-            Finding(
+            Quantity(
                 "largest {:.3f} at batch size 4",
                 of_study("Batch size 4", "p-value", max),
                 high=0.01,
@@ -196,13 +196,13 @@ CLAIMS = (
         "From batch size 256 on, early gradient noise is Gaussian (tested on the digits).",
         "gradient_gaussianity_digits",
         (
-            Finding(
+            Quantity(
                 "smallest p-value {:.2f} on random projections",
                 over(min, "p_value", step=(0, 200), batch_size=(256, 512)),
                 low=0.05,
                 otherwise="normality is rejected",
             ),
-            Finding(
+            Quantity(
                 "normality rejected for at least {:.0%} of coordinates",
                 over(min, "coordinate", step=(0, 200), batch_size=(256, 512)),
                 high=0.1,
@@ -215,7 +215,7 @@ CLAIMS = (
         "Gradient noise is not Gaussian at small batch sizes.",
         "gradient_gaussianity_digits",
         (
-            Finding(
+            Quantity(
                 "largest p-value {:.3f} at batch size 4",
                 over(max, "p_value", batch_size=4),
                 high=0.01,
@@ -228,19 +228,19 @@ CLAIMS = (
         "Normality tests on random projections distinguish Gaussian from non-Gaussian noise.",
         "gradient_gaussianity_calibration",
         (
-            Finding(
+            Quantity(
                 "{:.0%} of heavy-tailed samples detected",
                 over(min, "random", law="multivariate t(3)"),
                 low=0.95,
                 otherwise="heavy tails are missed",
             ),
-            Finding(
+            Quantity(
                 "{:.1%} false positives on Gaussian samples",
                 over(max, "random", law="Gaussian, flat spectrum"),
                 high=0.05,
                 otherwise="Gaussian noise is rejected",
             ),
-            Finding(
+            Quantity(
                 "{:.0%} of samples with exponential coordinates detected",
                 over(min, "random", law="exponential by coordinate"),
                 low=0.95,
@@ -253,14 +253,14 @@ CLAIMS = (
         "Up to the critical batch size, batch size b reaches the same risk in b times fewer steps.",
         "critical_batch_size_digits",
         (
-            Finding(
+            Quantity(
                 "risk at batch size 8 is {:.2f} times that at batch size 1",
                 over(fmean, "tail", of="recursion", batch_size=8)
                 / over(fmean, "tail", of="recursion", batch_size=1),
                 high=1.05,
                 otherwise="batch size 1 is better",
             ),
-            Finding(
+            Quantity(
                 "{:.1f} times at 50, far above the critical batch size",
                 over(fmean, "tail", of="recursion", batch_size=50)
                 / over(fmean, "tail", of="recursion", batch_size=1),
@@ -274,7 +274,7 @@ CLAIMS = (
         "The gradient noise scale of one run predicts which batch sizes still save steps (McCandlish et al., 2018).",
         "critical_batch_size_digits",
         (
-            Finding(
+            Quantity(
                 "{:.2f} times the predicted number of steps at batch size 1024",
                 over(fmean, "steps", of="digits", batch_size=1024)
                 / over(fmean, "predicted", of="digits", batch_size=1024),
@@ -282,7 +282,7 @@ CLAIMS = (
                 high=1.5,
                 otherwise="the prediction is inaccurate",
             ),
-            Finding(
+            Quantity(
                 "noise scale {:.2f} times the value fitted to a batch size sweep",
                 at("noise_scale", "value") / at("fitted_scale"),
                 low=0.67,
@@ -296,8 +296,10 @@ CLAIMS = (
         "The gradient noise scale predicts the critical batch size (tested on Fashion-MNIST).",
         "study_critical_batch_size",
         (
-            Finding("the sweep gives a critical batch size of {:.0f}", Query(fitted_critical_size)),
-            Finding(
+            Quantity(
+                "the sweep gives a critical batch size of {:.0f}", Query(fitted_critical_size)
+            ),
+            Quantity(
                 "the noise scale is {:.2f} times that",
                 of_study("Batch size 32, monitored", "noise scale") / Query(fitted_critical_size),
                 low=0.5,
@@ -311,19 +313,19 @@ CLAIMS = (
         "A network's response to input noise reveals a backdoor and its target class.",
         "noise_titration_scan",
         (
-            Finding(
+            Quantity(
                 "{:.0%} of patch backdoors detected with the correct target",
                 over(fmean, "found", trigger="patch"),
                 low=0.9,
                 otherwise="many patch backdoors are missed",
             ),
-            Finding(
+            Quantity(
                 "{:.0%} of blended ones",
                 over(fmean, "found", trigger="blended"),
                 low=0.9,
                 otherwise="many blended backdoors are missed",
             ),
-            Finding(
+            Quantity(
                 "{:.0%} false positives",
                 over(fmean, "stands_out", trigger="none"),
                 high=0.1,
@@ -336,13 +338,13 @@ CLAIMS = (
         "Input noise reveals backdoors (tested on the digits, where the screening rule was chosen).",
         "noise_titration_digits",
         (
-            Finding(
+            Quantity(
                 "{:.0%} of backdoors detected with the correct target",
                 named("noise"),
                 low=0.9,
                 otherwise="many are missed",
             ),
-            Finding(
+            Quantity(
                 "{:.0%} false positives on controls without a backdoor",
                 over(fmean, "stands_out", kind=("wrong labels", "adversarial"), probes="noise"),
                 high=0.1,
@@ -355,14 +357,14 @@ CLAIMS = (
         "The error of a wide network falls as predicted by an operator that depends on the inputs alone.",
         "tangent_kernel_sphere",
         (
-            Finding(
+            Quantity(
                 "after 100 steps a wide network deviates from the prediction by {:.3f}",
                 distance("4096"),
                 high=0.01,
                 otherwise="the deviation is large",
             ),
-            Finding("{:.3f} for a narrow one", distance("256")),
-            Finding(
+            Quantity("{:.3f} for a narrow one", distance("256")),
+            Quantity(
                 "{:.4f} from the forecast of `TangentKernelMonitor`",
                 forecast_error("4096"),
                 high=0.01,
@@ -375,14 +377,14 @@ CLAIMS = (
         "The NTK at initialization predicts the training error curve (Jacot et al., 2018).",
         "tangent_kernel_digits",
         (
-            Finding(
+            Quantity(
                 "after 100 steps {:.2f} times the predicted error",
                 kernel_error(100),
                 low=0.9,
                 high=1.1,
                 otherwise="the prediction is inaccurate",
             ),
-            Finding(
+            Quantity(
                 "after 1000 steps {:.2f} times",
                 kernel_error(1000),
                 low=0.9,
@@ -396,14 +398,14 @@ CLAIMS = (
         "Near the teacher the loss falls at least as fast as 1/t, and student neurons align with teacher neurons.",
         "teacher_student",
         (
-            Finding(
+            Quantity(
                 "{:.0e} times the loss after 20 times as many steps",
                 over(fmean, "loss", experiment="plane", step=20000)
                 / over(fmean, "loss", experiment="plane", step=1000),
                 high=0.05,
                 otherwise="it falls more slowly",
             ),
-            Finding(
+            Quantity(
                 "largest angle {:.3f}",
                 over(fmean, "angle", experiment="plane", step=20000),
                 high=0.02,

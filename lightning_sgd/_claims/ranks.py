@@ -7,7 +7,7 @@ from typing import Any
 
 from lightning_sgd._claims.record import (
     Claim,
-    Finding,
+    Quantity,
     Query,
     at,
     gain,
@@ -70,13 +70,13 @@ CLAIMS = (
         "Averaging models every few steps matches averaging gradients at every step.",
         "overlap_local_sgd_ranks",
         (
-            Finding(
+            Quantity(
                 "loss {:.2f} times that of parallel SGD when averaging every 8 steps",
                 overlap("Local SGD", "alike", 8) / overlap("Local SGD", "alike", 1),
                 high=1.05,
                 otherwise="parallel SGD is better",
             ),
-            Finding(
+            Quantity(
                 "{:.2f} times with data partitioned by label",
                 overlap("Local SGD", "sorted", 8) / overlap("Local SGD", "sorted", 1),
                 high=1.05,
@@ -89,7 +89,7 @@ CLAIMS = (
         "For least squares, averaging once at the end does not increase the risk.",
         "local_sgd_digits",
         (
-            Finding(
+            Quantity(
                 "risk with 8 machines {:.2f} times that of one",
                 at("least_squares", "8") / at("least_squares", "1"),
                 high=1.05,
@@ -102,24 +102,24 @@ CLAIMS = (
         "With an outer optimizer, rare averaging matches DDP and beats plain averaging (DiLoCo).",
         "study_strategies",
         (
-            Finding(
+            Quantity(
                 "test accuracy {:+.1f} points vs. DDP",
                 gain("DiLoCo", "DDP"),
                 low=-0.5,
                 otherwise="DDP is more accurate",
             ),
-            Finding(
+            Quantity(
                 "{:+.1f} vs. plain averaging with the same period, both tuned",
                 gain("DiLoCo", "Local SGD every 32 steps"),
                 low=0.5,
                 otherwise="plain averaging is as good",
                 is_control=True,
             ),
-            Finding(
+            Quantity(
                 "{:+.1f} points on skewed data",
                 gain("DiLoCo, skewed", "Local SGD every 32 steps, skewed"),
             ),
-            Finding(
+            Quantity(
                 "{:+.1f} points on IID data with less outer momentum",
                 gain("DiLoCo with less momentum", "Local SGD every 32 steps"),
             ),
@@ -130,13 +130,13 @@ CLAIMS = (
         "Overlapping communication with computation costs no accuracy.",
         "overlap_local_sgd_ranks",
         (
-            Finding(
+            Quantity(
                 "loss {:.2f} times that of Local SGD",
                 overlap(COMPENSATED, "alike", 2) / overlap("Local SGD", "alike", 2),
                 high=1.05,
                 otherwise="Local SGD is better",
             ),
-            Finding(
+            Quantity(
                 "{:.2f} times with data partitioned by label",
                 overlap(COMPENSATED, "sorted", 2) / overlap("Local SGD", "sorted", 2),
                 high=1.05,
@@ -149,13 +149,13 @@ CLAIMS = (
         "With long periods it is better than EASGD and CoCoD-SGD, which also overlap communication.",
         "overlap_local_sgd_ranks",
         (
-            Finding(
+            Quantity(
                 "loss {:.2f} times that of EASGD",
                 overlap(COMPENSATED, "sorted", 24) / overlap("EASGD", "sorted", 24),
                 high=0.95,
                 otherwise="EASGD is as good",
             ),
-            Finding(
+            Quantity(
                 "{:.2f} times that of CoCoD-SGD, on four ranks with data partitioned by label",
                 overlap(COMPENSATED, "sorted", 24) / overlap("CoCoD-SGD", "sorted", 24),
                 high=0.95,
@@ -168,7 +168,7 @@ CLAIMS = (
         "Overlap costs no accuracy with long periods either (tested on simulated ranks).",
         "overlap_local_sgd_digits",
         (
-            Finding(
+            Quantity(
                 "loss {:.2f} times that of Local SGD with a period of 24",
                 overlap(COMPENSATED, "alike", 24) / overlap("Local SGD", "alike", 24),
                 high=1.05,
@@ -181,13 +181,13 @@ CLAIMS = (
         "Periodic global averaging shortens the transient phase in which gossip SGD lags parallel SGD.",
         "gossip_pga_transient",
         (
-            Finding(
+            Quantity(
                 "error {:.2f} times that of gossip when averaging every 4 steps",
                 transient("Gossip-PGA, H = 4") / transient("gossip"),
                 high=0.9,
                 otherwise="gossip is as good",
             ),
-            Finding(
+            Quantity(
                 "{:.2f} times that of Local SGD when both average every 16",
                 transient("Gossip-PGA, H = 16") / transient("Local SGD, H = 16"),
                 high=0.9,
@@ -200,13 +200,13 @@ CLAIMS = (
         "Ranks stay closer together than with gossip and reach the accuracy of parallel SGD.",
         "gossip_pga_ring",
         (
-            Finding(
+            Quantity(
                 "test accuracy {:+.1f} points vs. DDP",
                 100 * (ring("accuracy", "Gossip-PGA, H = 6") - ring("accuracy", "DDP")),
                 low=-1,
                 otherwise="DDP is better",
             ),
-            Finding(
+            Quantity(
                 "consensus distance {:.2f} times that of gossip, five steps after global averaging",
                 ring("before", "Gossip-PGA, H = 6") / ring("before", "gossip"),
                 high=0.9,
@@ -220,14 +220,14 @@ CLAIMS = (
         "With a 1/t learning rate schedule, the error decays as 1/t and stays below the bound.",
         "hogwild_steps",
         (
-            Finding(
+            Quantity(
                 "{:.2f} times the error after ten times as many steps",
                 over(fmean, "errors", -1, schedule="theorem 2: 2/(μ(t + E))")
                 / over(fmean, "errors", -2, schedule="theorem 2: 2/(μ(t + E))"),
                 high=0.15,
                 otherwise="it falls more slowly",
             ),
-            Finding(
+            Quantity(
                 "{:.2f} of the bound",
                 over(fmean, "errors", -1, schedule="theorem 2: 2/(μ(t + E))")
                 / over(fmean, "bounds", -1, schedule="theorem 2: 2/(μ(t + E))"),
@@ -241,7 +241,7 @@ CLAIMS = (
         "Gradient staleness of up to 100 updates barely affects the final error.",
         "hogwild_steps",
         (
-            Finding(
+            Quantity(
                 "error {:.2f} times that without delay",
                 over(fmean, "errors", -1, schedule="theorem 5, smooth", delay=100)
                 / over(fmean, "errors", -1, schedule="theorem 5, smooth", delay=0),
@@ -255,13 +255,13 @@ CLAIMS = (
         "Applying only a subset of each gradient's coordinates costs no accuracy.",
         "hogwild_delays",
         (
-            Finding(
+            Quantity(
                 "with half of the coordinates, error {:.2f} times that of full updates",
                 delayed(10, 0.5) / delayed(10, 1.0),
                 high=1.15,
                 otherwise="it costs accuracy",
             ),
-            Finding(
+            Quantity(
                 "{:.2f} times with a quarter, for the same number of writes",
                 delayed(10, 0.25) / delayed(10, 1.0),
                 high=1.15,
@@ -274,7 +274,7 @@ CLAIMS = (
         "Lock-free updates from several processes match the accuracy of a single process.",
         "hogwild_processes",
         (
-            Finding(
+            Quantity(
                 "test accuracy {:+.1f} points with four processes",
                 100
                 * (
@@ -284,7 +284,7 @@ CLAIMS = (
                 low=-1,
                 otherwise="a single process is better",
             ),
-            Finding(
+            Quantity(
                 "{:.2%} of concurrent additions to the same 8 elements are preserved",
                 at("races", "8"),
                 low=0.99,
@@ -297,13 +297,13 @@ CLAIMS = (
         "On non-IID data, plain signs fail and stochastic signs do not.",
         "stochastic_sign_workers",
         (
-            Finding(
+            Quantity(
                 "Fashion-MNIST test accuracy {:.1%} with stochastic signs",
                 vote("stochastic signs"),
                 low=0.7,
                 otherwise="they fail, too",
             ),
-            Finding(
+            Quantity(
                 "{:.1%} with plain signs",
                 vote("plain signs"),
                 high=0.5,
@@ -316,13 +316,13 @@ CLAIMS = (
         "Error feedback improves stochastic signs.",
         "stochastic_sign_workers",
         (
-            Finding(
+            Quantity(
                 "test accuracy {:+.1f} points with the authors' rule",
                 100 * (vote("+ vote feedback") - vote("stochastic signs")),
                 low=0.5,
                 otherwise="no gain",
             ),
-            Finding(
+            Quantity(
                 "{:+.1f} with our scaled rule, whose steps are shorter at the same learning rate",
                 100 * (vote("+ scaled feedback") - vote("stochastic signs")),
             ),
@@ -333,21 +333,21 @@ CLAIMS = (
         "A majority vote of stochastic signs tolerates Byzantine workers.",
         "stochastic_sign_workers",
         (
-            Finding(
+            Quantity(
                 "test accuracy {:+.1f} points with 1 attacker and 31 honest workers of one label each",
                 _attacked(1),
                 low=-10,
                 otherwise="one attacker flips the narrow votes of non-IID workers",
             ),
-            Finding("{:+.1f} with 2", _attacked(2), low=-10, otherwise="two ruin training"),
-            Finding("{:+.1f} with 4", _attacked(4), low=-10, otherwise="so do four"),
-            Finding(
+            Quantity("{:+.1f} with 2", _attacked(2), low=-10, otherwise="two ruin training"),
+            Quantity("{:+.1f} with 4", _attacked(4), low=-10, otherwise="so do four"),
+            Quantity(
                 "{:+.1f} with 4 on IID data",
                 _attacked(4, "IID"),
                 low=-10,
                 otherwise="four are too many on IID data",
             ),
-            Finding("where plain signs get {:+.1f}", _attacked(4, "IID", "plain signs")),
+            Quantity("where plain signs get {:+.1f}", _attacked(4, "IID", "plain signs")),
         ),
     ),
     Claim(
@@ -355,20 +355,20 @@ CLAIMS = (
         "Differentially private signs train a network, with an accuracy that grows with ε.",
         "stochastic_sign_workers",
         (
-            Finding(
+            Quantity(
                 "test accuracy {:+.1f} points at ε = 5 vs. 0.2 per step, for each sample",
                 100 * (_private(5.0) - _private(0.2)),
                 low=10,
                 otherwise="accuracy does not grow with ε",
             ),
-            Finding(
+            Quantity(
                 "{:.1%} at the authors' ε = 0.2",
                 _private(0.2),
                 low=0.5,
                 otherwise="near chance at a small ε, on only 1,000 images",
             ),
-            Finding("{:.1%} at ε = 5 for all data of a worker", _private(5.0, "worker")),
-            Finding("{:.1%} without privacy", over(fmean, "accuracy", lr=0.01, epsilon=None)),
+            Quantity("{:.1%} at ε = 5 for all data of a worker", _private(5.0, "worker")),
+            Quantity("{:.1%} without privacy", over(fmean, "accuracy", lr=0.01, epsilon=None)),
         ),
     ),
     Claim(
@@ -376,14 +376,14 @@ CLAIMS = (
         "With the spectral filter, SGD converges quickly to a small error (tested with 30 % Byzantine workers).",
         "byzantine_regression",
         (
-            Finding(
+            Quantity(
                 "distance to the optimum {:.1f} times that without attackers",
                 over(fmean, "distances", -1, of="regression", rule="filter", batch_size=16)
                 / over(fmean, "distances", -1, of="regression", rule="honest mean"),
                 high=3,
                 otherwise="the error stays large",
             ),
-            Finding(
+            Quantity(
                 "{:.0e} times with the mean",
                 over(fmean, "distances", -1, of="regression", rule="mean")
                 / over(fmean, "distances", -1, of="regression", rule="honest mean"),
@@ -397,13 +397,13 @@ CLAIMS = (
         "Networks train well under attack (tested with a third of the workers, beyond the theorem's limit).",
         "byzantine_digits",
         (
-            Finding(
+            Quantity(
                 "test accuracy at least {:.1%} with the filter under two adaptive attacks",
                 over(min, "accuracy", table="adaptive", rule="filter", momentum=0.9),
                 low=0.9,
                 otherwise="the attacks succeed",
             ),
-            Finding(
+            Quantity(
                 "at most {:.1%} with the mean",
                 over(max, "accuracy", table="adaptive", rule="mean", momentum=0.9),
                 high=0.5,
@@ -416,13 +416,13 @@ CLAIMS = (
         "With one faulty worker of five, filtered SGD keeps its accuracy (tested on Fashion-MNIST).",
         "study_byzantine",
         (
-            Finding(
+            Quantity(
                 "test accuracy {:+.1f} points under the worst of ten attacks",
                 worst_attack("Filter"),
                 low=-2,
                 otherwise="an attack costs more than two points",
             ),
-            Finding("{:+.1f} with the mean", worst_attack("Mean")),
+            Quantity("{:+.1f} with the mean", worst_attack("Mean")),
         ),
     ),
     Claim(
@@ -430,13 +430,13 @@ CLAIMS = (
         "Filtered SGD keeps its accuracy under attack (tested on real ranks).",
         "byzantine_ranks",
         (
-            Finding(
+            Quantity(
                 "test accuracy at least {:.1%} under nine attacks by one of four ranks",
                 over(min, "accuracy", dealt="iid", rule="filter", num_wrong=1),
                 low=0.9,
                 otherwise="an attack succeeds",
             ),
-            Finding(
+            Quantity(
                 "{:.1%} with no attack and data partitioned by label",
                 over(fmean, "accuracy", dealt="sorted", attack="none", rule="filter"),
                 low=0.9,
@@ -449,16 +449,16 @@ CLAIMS = (
         "Filtered SGD tolerates a Byzantine fraction strictly below a quarter, even on non-IID data.",
         "study_byzantine",
         (
-            Finding(
+            Quantity(
                 "test accuracy {:+.1f} points under the worst of six attacks by two of ten Dirichlet(0.1) workers",
                 worst_attack("Non-IID filter"),
                 low=-10,
                 otherwise="an attack costs more than ten points",
             ),
-            Finding("{:+.1f} vs. the mean without one", gain("Non-IID filter", "Non-IID mean")),
-            Finding("at worst {:.1f}%", _worst_case("Non-IID filter")),
-            Finding("{:.1f}% with `arc+nnm+trmean`", _worst_case("Non-IID arc+nnm+trmean")),
-            Finding("{:.1f}% with the mean", _worst_case("Non-IID mean")),
+            Quantity("{:+.1f} vs. the mean without one", gain("Non-IID filter", "Non-IID mean")),
+            Quantity("at worst {:.1f}%", _worst_case("Non-IID filter")),
+            Quantity("{:.1f}% with `arc+nnm+trmean`", _worst_case("Non-IID arc+nnm+trmean")),
+            Quantity("{:.1f}% with the mean", _worst_case("Non-IID mean")),
         ),
     ),
 )

@@ -116,7 +116,7 @@ def speedup(method: str, control: str, unit: str = "steps") -> Query:
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class Quantity:
     """A number that a reproduction found, with the band in which it supports a claim.
 
     Attributes:
@@ -154,19 +154,19 @@ class Judgement:
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """A claim of a paper, and the findings that decide on it.
+    """A claim of a paper, and the quantities that decide on it.
 
     Attributes:
         method: Key in the catalogue.
         script: Name of the reproduction.
-        findings: The first with a band is what the paper reports; the others say how far it generalizes.
-        untestable: Why the findings cannot decide on the claim; empty if they can.
+        quantities: The first with a band is what the paper reports; the others say how far it generalizes.
+        untestable: Why the quantities cannot decide on the claim; empty if they can.
     """
 
     method: str
     text: str
     script: str
-    findings: tuple[Finding, ...]
+    quantities: tuple[Quantity, ...]
     untestable: str = ""
 
     def judge(self, values: Sequence[float]) -> Judgement:
@@ -174,10 +174,10 @@ class Claim:
 
         All in their bands: reproduced. The first or a control outside: not reproduced. Only others outside: partly.
         """
-        pairs = list(zip(self.findings, values, strict=True))
+        pairs = list(zip(self.quantities, values, strict=True))
         # Written so that NaN is outside.
         missed = [x for x, value in pairs if x.has_band and not x.low <= value <= x.high]
-        first = next(x for x in self.findings if x.has_band)
+        first = next(x for x in self.quantities if x.has_band)
         verdict: Verdict = "reproduced"
         if missed:
             is_refuted = first in missed or any(x.is_control for x in missed)
@@ -188,7 +188,7 @@ class Claim:
     def values(self, folder: Path) -> list[float]:
         """Compute the numbers from the result file in a folder."""
         content = _read(result_file(folder, self.script))
-        return [finding.query(content) for finding in self.findings]
+        return [quantity.query(content) for quantity in self.quantities]
 
     def judge_results(self, folder: Path) -> Judgement:
         """Judge by the files in a folder; without the numbers there is no verdict."""

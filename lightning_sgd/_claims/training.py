@@ -4,7 +4,16 @@ from __future__ import annotations
 
 from statistics import fmean
 
-from lightning_sgd._claims.record import Claim, Finding, Query, gain, of_study, over, speedup, tuned
+from lightning_sgd._claims.record import (
+    Claim,
+    Quantity,
+    Query,
+    gain,
+    of_study,
+    over,
+    speedup,
+    tuned,
+)
 
 CONSTANT = ("0.5/L", "0.05/L", "0.005/L")
 
@@ -35,7 +44,7 @@ CLAIMS = (
         "iterate does not.",
         "tail_averaging_least_squares",
         (
-            Finding(
+            Quantity(
                 "measured risk {:.2f} times the theoretical value",
                 over(fmean, "trained", name="batches of 8")
                 / over(fmean, "exact", name="batches of 8"),
@@ -43,7 +52,7 @@ CLAIMS = (
                 high=1.05,
                 otherwise="the measurement disagrees with theory",
             ),
-            Finding(
+            Quantity(
                 "{:.2f} times that of the last iterate",
                 over(fmean, "trained", name="batches of 8")
                 / over(fmean, "trained_last", name="batches of 8"),
@@ -57,13 +66,13 @@ CLAIMS = (
         "Tail averaging also outperforms the last iterate in neural networks (Izmailov et al., 2018).",
         "study_mlp",
         (
-            Finding(
+            Quantity(
                 "test accuracy {:+.1f} points vs. the last iterate",
                 gain("Tail averaging", "SGD, constant rate"),
                 low=1,
                 otherwise="the last iterate is as good",
             ),
-            Finding(
+            Quantity(
                 "{:+.1f} points vs. learning rate decay to zero, all tuned",
                 gain("Tail averaging", "SGD"),
                 low=1,
@@ -77,7 +86,7 @@ CLAIMS = (
         "Doubling the batch size attains the optimal risk in far fewer steps.",
         "tail_averaging_least_squares",
         (
-            Finding(
+            Quantity(
                 "measured risk {:.2f} times the theoretical value",
                 over(fmean, "trained", name="batches of 6, doubled up to 384")
                 / over(fmean, "exact", name="batches of 6, doubled up to 384"),
@@ -85,7 +94,7 @@ CLAIMS = (
                 high=1.15,
                 otherwise="the measurement disagrees with theory",
             ),
-            Finding(
+            Quantity(
                 "{:.0f} steps instead of 4288",
                 over(max, "steps", name="batches of 6, doubled up to 384"),
                 high=429,
@@ -98,14 +107,14 @@ CLAIMS = (
         "In networks, increasing the batch size matches learning rate decay in fewer steps (Smith et al., 2018).",
         "study_mlp",
         (
-            Finding(
+            Quantity(
                 "test accuracy {:+.1f} points vs. learning rate decay",
                 gain("Batch doubling", "SGD"),
                 low=-0.5,
                 high=0.5,
                 otherwise="the accuracies differ by more than half a point",
             ),
-            Finding(
+            Quantity(
                 "{:.2f} times the steps",
                 of_study("Batch doubling", "steps") / of_study("SGD", "steps"),
                 high=0.5,
@@ -118,20 +127,20 @@ CLAIMS = (
         "With biased gradients the error stays below the bound, and the planned learning rate schedule is best.",
         "biased_sgd_bits",
         (
-            Finding(
+            Quantity(
                 "error at most {:.2f} of the bound",
                 Query(lambda rows: max(row["error"] / row["bound"] for row in rows)),
                 high=1.001,  # equal where the plan makes no step
                 otherwise="the bound is violated",
             ),
-            Finding(
+            Quantity(
                 "with 8 bits the best constant learning rate has {:.1f} times the error",
                 tuned(min, fmean, "error", by="schedule", bits=8, schedule=CONSTANT)
                 / over(fmean, "error", bits=8, schedule="planned"),
                 low=1,
                 otherwise="a constant learning rate is better",
             ),
-            Finding(
+            Quantity(
                 "with 4 bits {:.2f} times",
                 tuned(min, fmean, "error", by="schedule", bits=4, schedule=CONSTANT)
                 / over(fmean, "error", bits=4, schedule="planned"),
@@ -145,19 +154,19 @@ CLAIMS = (
         "Prioritization trains faster than shuffling, and scales linearly with the number of workers.",
         "study_priority_scaling",
         (
-            Finding(
+            Quantity(
                 "{:.1f} times fewer steps to the target accuracy on 4 ranks than on one",
                 speedup("Priority, 4 ranks", "Priority, 1 rank"),
                 low=3.2,
                 otherwise="4 ranks are below 80 % of a linear speedup",
             ),
-            Finding(
+            Quantity(
                 "{:.1f} times on 2 ranks",
                 speedup("Priority, 2 ranks", "Priority, 1 rank"),
                 low=1.6,
                 otherwise="2 ranks are below 80 % of a linear speedup",
             ),
-            Finding(
+            Quantity(
                 "{:.2f} times fewer than shuffling on 4 ranks",
                 speedup("Priority, 4 ranks", "Shuffling, 4 ranks"),
                 low=1.1,
@@ -172,13 +181,13 @@ CLAIMS = (
         "Priority sampling trains up to 1.6 times faster.",
         "study_priority_sampling",
         (
-            Finding(
+            Quantity(
                 "{:.2f} times fewer steps to the target accuracy than tuned shuffling",
                 speedup("Priority", "Shuffling"),
                 low=1.2,
                 otherwise="shuffling is about as fast",
             ),
-            Finding(
+            Quantity(
                 "test accuracy {:+.1f} points with 1.6 times fewer steps",
                 gain("Priority, short", "Shuffling"),
                 low=-0.2,
@@ -192,7 +201,7 @@ CLAIMS = (
         "Unbiased importance sampling trains faster by reducing gradient variance (Katharopoulos and Fleuret, 2018).",
         "study_priority_sampling",
         (
-            Finding(
+            Quantity(
                 "{:.2f} times fewer steps to the target accuracy than tuned shuffling",
                 speedup("Priority", "Shuffling"),
                 low=1.1,
@@ -205,11 +214,11 @@ CLAIMS = (
         "Adversarial training makes a network robust where standard training does not (Madry et al., 2018).",
         "adversarial_training_digits",
         (
-            Finding(
+            Quantity(
                 "robust test accuracy {:.1%}",
                 robust("robust", "madry", 256, table="objectives"),
             ),
-            Finding(
+            Quantity(
                 "{:+.1f} points vs. standard training",
                 100
                 * (
@@ -226,20 +235,20 @@ CLAIMS = (
         "A sufficiently wide network reaches a robust training loss near zero.",
         "adversarial_training_digits",
         (
-            Finding(
+            Quantity(
                 "robust training loss {:.3f} at width 1024",
                 robust("loss", "madry", 1024, "train"),
                 high=0.05,
                 otherwise="the loss is not near zero",
             ),
-            Finding(
+            Quantity(
                 "{:.2f} after standard training",
                 robust("loss", "standard", 1024, "train"),
                 low=0.1,
                 otherwise="standard training is as robust",
                 is_control=True,
             ),
-            Finding(
+            Quantity(
                 "{:.2f} times that at width 16",
                 robust("loss", "madry", 1024, "train") / robust("loss", "madry", 16, "train"),
                 high=0.5,
@@ -252,19 +261,19 @@ CLAIMS = (
         "Corrective steps, stacked features and a learned boost rate each improve the result.",
         "grownet_ablation",
         (
-            Finding(
+            Quantity(
                 "error {:.2f} times as large without corrective steps",
                 ablation("friedman1", "metric", "no corrective step"),
                 low=1.05,
                 otherwise="corrective steps do not help",
             ),
-            Finding(
+            Quantity(
                 "{:.2f} times without stacked features",
                 ablation("friedman1", "metric", "no stacking"),
                 low=1.02,
                 otherwise="stacked features do not help on data of this size",
             ),
-            Finding(
+            Quantity(
                 "{:.2f} times with a constant boost rate",
                 ablation("friedman1", "metric", "constant rate 0.1"),
                 low=1.02,
@@ -277,7 +286,7 @@ CLAIMS = (
         "GrowNet ranks better than gradient-boosted trees.",
         "grownet_ranking",
         tuple(
-            Finding(
+            Quantity(
                 f"NDCG@10 {{:+.3f}} vs. LambdaRank on synthetic {utility} data",
                 ndcg(utility, "GrowNet") - ndcg(utility, "LambdaRank"),
                 low=0.005,
@@ -291,14 +300,14 @@ CLAIMS = (
         "GrowNet classifies and regresses better than gradient-boosted trees.",
         "grownet_ablation",
         (
-            Finding(
+            Quantity(
                 "AUC {:+.4f} vs. trees on one dataset",
                 over(fmean, "metric", data="hastie", variant="full")
                 - over(fmean, "metric", data="hastie", variant="HistGradientBoosting"),
                 low=0.001,
                 otherwise="trees are as good",
             ),
-            Finding(
+            Quantity(
                 "error {:.2f} times that of trees on the other",
                 over(fmean, "metric", data="friedman1", variant="full")
                 / over(fmean, "metric", data="friedman1", variant="HistGradientBoosting"),
@@ -312,7 +321,7 @@ CLAIMS = (
         "Rescaling weights to unit norm matches weight decay and needs less tuning.",
         "weight_rescaling_digits",
         (
-            Finding(
+            Quantity(
                 "test accuracy {:+.1f} points vs. tuned weight decay",
                 100
                 * (
@@ -322,7 +331,7 @@ CLAIMS = (
                 low=-0.5,
                 otherwise="weight decay is better",
             ),
-            Finding(
+            Quantity(
                 "{:+.1f} points at four times the learning rate",
                 100
                 * (
@@ -339,13 +348,13 @@ CLAIMS = (
         "SGD never changes the component of the weights that is orthogonal to the inputs.",
         "input_span_digits",
         (
-            Finding(
+            Quantity(
                 "largest relative change {:.0e} under SGD with momentum",
                 over(max, "deviations", method="SGD, momentum 0.9"),
                 high=1e-5,
                 otherwise="it changes",
             ),
-            Finding(
+            Quantity(
                 "{:.0e} under Adam",
                 over(max, "deviations", method="Adam"),
                 low=1e-2,

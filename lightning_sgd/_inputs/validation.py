@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin
 import numpy as np
 
 from lightning_sgd._inputs._errors import deliberate
+from lightning_sgd._system.terminal import printable_lines
 
 if TYPE_CHECKING:
     from types import FrameType
@@ -83,9 +84,8 @@ def expect(condition: bool, argument: str, expected: str, got: object, remedy: s
         ValueError: Expected `alpha` to be in (0, 1), got 2.0. Try the default, 0.05.
     """
     if not condition:
-        raise deliberate(
-            ValueError(f"Expected `{argument}` to be {expected}, got {got!r}. {remedy}")
-        )
+        message = f"Expected `{argument}` to be {expected}, got {got!r}. {remedy}"
+        raise deliberate(ValueError(printable_lines(message)))
 
 
 def expect_one_of(
@@ -212,7 +212,7 @@ def warn_at_user_line(message: str, category: type[Warning] = UserWarning) -> No
     """
     frame = _user_frame()
     warnings.warn_explicit(
-        message,
+        printable_lines(message),
         category,
         filename=frame.f_code.co_filename,
         lineno=frame.f_lineno,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import threading
 import traceback
@@ -24,6 +25,7 @@ from lightning.pytorch.strategies.launchers import (
 )
 from lightning.pytorch.trainer.call import _interrupt
 from lightning.pytorch.trainer.states import TrainerFn
+from lightning.pytorch.utilities import rank_zero_only
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 from torch.multiprocessing.spawn import ProcessExitedException
 
@@ -57,6 +59,7 @@ class ProgressLauncher(_MultiProcessingLauncher):
 
     failure: BaseException | None = None
     _handler: Any = None  # of SIGTERM, before the launch
+    _wandb_dir: str | None = None
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         # An override of a method that Lightning has renamed would silently never run.
@@ -70,10 +73,7 @@ class ProgressLauncher(_MultiProcessingLauncher):
     ) -> Any:
         """Run a function in the ranks; if SIGTERM stops them, exit as they do."""
         self.failure, self.procs = None, []
-        for logger in () if trainer is None else trainer.loggers:
-            # Lightning starts the run here only for "spawn". A forked rank would start one for each launch.
-            if is_instance(logger, WandbLogger):
-                _ = logger.experiment
+        self._wandb_dir = None if trainer is None else _start_wandb(trainer)
         is_main = threading.current_thread() is threading.main_thread()
         is_fit = trainer is not None and trainer.state.fn == TrainerFn.FITTING
         if is_main and is_fit and signal.getsignal(signal.SIGTERM) is not None:  # else one of C
@@ -110,6 +110,10 @@ class ProgressLauncher(_MultiProcessingLauncher):
 
     def _wrapping_function(self, *args: Any, **kwargs: Any) -> None:
         self._restore_handler()  # a fork inherits it
+        if (
+            self._wandb_dir is not None
+        ):  # else a rank saves the run's files in the working directory
+            os.environ["WANDB_DIR"] = self._wandb_dir
         # Pickled CPU tensors arrive in shared memory, so all ranks would update the same weights.
         # Lightning copies them only for "spawn", and only if the accelerator is of its own package.
         on_cpu = is_instance(self._strategy.accelerator, CPUAccelerator)
@@ -146,6 +150,16 @@ class ProgressLauncher(_MultiProcessingLauncher):
         super().update_main_process_results(trainer, extra)
         for each, state in zip(progress_trackers(trainer), extra[KEY], strict=True):
             each.load_state_dict(state)
+
+
+@rank_zero_only
+def _start_wandb(trainer: Trainer) -> str | None:
+    """Start the run of W&B here, as Lightning does only for "spawn", and return the folder that it was given.
+
+    Otherwise each launch would have a run of its own, which a forked rank leaves without completing it.
+    """
+    runs = [each.experiment for each in trainer.loggers if is_instance(each, WandbLogger)]
+    return runs[0].settings.root_dir if runs else None
 
 
 def _run_until_signal(

@@ -1,7 +1,7 @@
 """Lay out start messages and findings for the terminal, which leaves their details out.
 
-Build a start message with ``+`` from strings and :func:`detail`. An f-string or ``str`` gives its full text as a plain
-string, which is what public methods return.
+Build a start message with ``+`` from strings and :func:`detail`. An f-string or ``str`` gives its full text,
+which is what public methods return.
 
 Example:
     >>> message = "measures the loss" + detail(" every 9 steps") + "."
@@ -13,8 +13,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TypeAlias
 
 from lightning_sgd._run.finding import CUSTOM, Finding, capitalized, in_message, sentences
+from lightning_sgd._system.terminal import printable
 
 LOGGER = logging.getLogger("lightning_sgd")
 """At level ``DEBUG``, messages are printed in full."""
@@ -24,23 +27,47 @@ _INDENT = " "
 """The first word of every line but the first."""
 
 
-class Message(str):
-    """The full text of a start message, and its shorter form for the terminal."""
+@dataclass(frozen=True, slots=True)
+class Message:
+    """A start message, or a part of one.
 
-    printed = ""
+    Attributes:
+        full: What is stored.
+        printed: Its shorter form for the terminal.
+    """
 
-    def __add__(self, other: str) -> Message:
-        return detail(f"{self}{other}", self.printed + _printed(other))
+    full: str
+    printed: str
+
+    @classmethod
+    def of(cls, text: MessageLike) -> Message:
+        """Return a message as it is, and a string as one that is printed whole."""
+        return cls(text, text) if isinstance(text, str) else text
+
+    def printable(self) -> Message:
+        """Return it without control characters, which the name of a layer or column may have."""
+        return Message(printable(self.full), printable(self.printed))
+
+    def __add__(self, other: MessageLike) -> Message:
+        other = Message.of(other)
+        return Message(self.full + other.full, self.printed + other.printed)
 
     def __radd__(self, other: str) -> Message:
-        return detail(f"{other}{self}", _printed(other) + self.printed)
+        return Message.of(other) + self
+
+    def __bool__(self) -> bool:
+        return bool(self.full)
+
+    def __str__(self) -> str:
+        return self.full
 
 
-def detail(text: str, printed: str = "") -> Message:
+MessageLike: TypeAlias = str | Message
+
+
+def detail(text: MessageLike, printed: str = "") -> Message:
     """Mark text that is only stored; ``printed`` takes its place in the terminal."""
-    message = Message(text)
-    message.printed = printed
-    return message
+    return Message(str(text), printed)
 
 
 def is_verbose() -> bool:
@@ -48,9 +75,9 @@ def is_verbose() -> bool:
     return LOGGER.isEnabledFor(logging.DEBUG)
 
 
-def start_line(name: str, message: str, *, is_custom: bool = False) -> str:
+def start_line(name: str, message: MessageLike, *, is_custom: bool = False) -> str:
     """Return the printed part of a start message, cut to one line unless a subclass has written it."""
-    printed = _printed(message)
+    printed = Message.of(message).printed
     if not printed:
         return ""
     line = f"{name}: {printed}"
@@ -104,7 +131,3 @@ def _wrap(words: list[str], width: int = WIDTH) -> list[str]:
             lines.append(_INDENT)
         lines[-1] += f" {word}"
     return lines
-
-
-def _printed(text: str) -> str:
-    return text.printed if isinstance(text, Message) else text

@@ -7,6 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
+from lightning_sgd._system.terminal import printable
+
 SEVERITIES = "warning", "info", "ok"
 """The most severe first."""
 CUSTOM = "custom"
@@ -19,6 +21,7 @@ class Finding:
 
     After ``fit``, a plug-in's attribute ``findings`` has its findings, most severe first. Scripts can rely on
     ``severity``, ``code`` and ``values``. The wording of ``summary``, ``action`` and ``details`` may change.
+    These three lose their control characters, so that they are safe to print.
 
     Args:
         severity: ``"warning"`` if the run has a problem, ``"ok"`` if a check that could have failed found nothing, and
@@ -58,6 +61,16 @@ class Finding:
             )
         values = {str(name): _plain(value) for name, value in self.values.items()}
         object.__setattr__(self, "values", values)
+        if self.code != CUSTOM:  # which is printed as the user has written it
+            self._remove_control_characters()
+
+    def _remove_control_characters(self) -> None:
+        """Make the texts safe to print: they quote the names of layers and hosts."""
+        object.__setattr__(self, "summary", printable(self.summary))
+        object.__setattr__(self, "details", printable(self.details))
+        if self.action is not None:
+            lines = map(printable, self.action.split("\n", 1))
+            object.__setattr__(self, "action", "\n".join(lines))
 
 
 def result(summary: str, *, action: str | None = None, details: str = "") -> Finding:

@@ -45,7 +45,7 @@ FAR_OFF = 5
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class Diagnosis:
     """One line of an examination.
 
     Attributes:
@@ -87,7 +87,7 @@ def _is_ours(plugin: object) -> bool:
     )
 
 
-def examine_run(trainer: Trainer) -> Iterator[Finding]:
+def examine_run(trainer: Trainer) -> Iterator[Diagnosis]:
     """Examine batches, schedules and intervals of monitors."""
     # The collectives come first: all ranks come here, whatever they find below.
     yield _about_batches(trainer)
@@ -97,16 +97,18 @@ def examine_run(trainer: Trainer) -> Iterator[Finding]:
     yield from examine_settings(trainer)
 
 
-def about_version(package: str, installed: str) -> Iterator[Finding]:
+def about_version(package: str, installed: str) -> Iterator[Diagnosis]:
     """Warn of a minor version of Lightning that is newer than the tested ones."""
     if tuple(map(int, re.findall(r"\d+", installed)[:2])) > NEWEST_TESTED:
         tested = ".".join(map(str, NEWEST_TESTED))
         text = f"lightning-sgd patches private parts of Lightning, and is tested up to {tested}"
         remedy = f"upgrade lightning-sgd, or install `{package}=={tested}.*`"
-        yield Finding("warning", "versions", f"{package} {installed} is untested: {text}; {remedy}")
+        yield Diagnosis(
+            "warning", "versions", f"{package} {installed} is untested: {text}; {remedy}"
+        )
 
 
-def examine_settings(trainer: Trainer) -> Iterator[Finding]:
+def examine_settings(trainer: Trainer) -> Iterator[Diagnosis]:
     """Compare schedules and intervals with the length of the run, in ``on_train_start``."""
     yield from _about_schedules(trainer)
     if not getattr(trainer, "fast_dev_run", False):
@@ -115,7 +117,7 @@ def examine_settings(trainer: Trainer) -> Iterator[Finding]:
     yield from _about_batch_sizes(trainer)
 
 
-def _about_batches(trainer: Trainer) -> Finding:
+def _about_batches(trainer: Trainer) -> Diagnosis:
     own = [trainer.num_training_batches, trainer.accumulate_grad_batches]
     counts, sizes = zip(*gather_within(trainer, own, PATIENCE), strict=True)
     steps = trainer.max_steps - trainer.global_step
@@ -126,7 +128,7 @@ def _about_batches(trainer: Trainer) -> Finding:
         and trainer.lightning_module.automatic_optimization
     ):
         if len(set(counts)) > 1 and len(set(np.ceil(np.divide(counts, sizes)))) == 1:
-            return Finding("ok", "batches", "equally many steps per epoch on all ranks")
+            return Diagnosis("ok", "batches", "equally many steps per epoch on all ranks")
         if trainer.max_steps < 0 or trainer.enable_validation or trainer.checkpoint_callbacks:
             refuse_unequal(counts, needed)
     return about_batches(counts, needed)
@@ -150,7 +152,7 @@ def refuse_unequal(counts: Sequence[float], needed: float = math.inf) -> None:
     )
 
 
-def about_batches(counts: Sequence[float], needed: float = math.inf) -> Finding:
+def about_batches(counts: Sequence[float], needed: float = math.inf) -> Diagnosis:
     """Compare the numbers of batches of the ranks.
 
     Args:
@@ -169,11 +171,11 @@ def about_batches(counts: Sequence[float], needed: float = math.inf) -> Finding:
             f"{[_count(count) for count in counts]} by rank: ranks with fewer keep the others waiting; set "
             f"`limit_train_batches` to {_count(min(counts))}"
         )
-        return Finding("warning", "batches", text)
+        return Diagnosis("warning", "batches", text)
     if math.isinf(max(counts)):
         must = ", which must be the same on all ranks" if len(counts) > 1 else ""
-        return Finding("ok", "batches", f"unknown number per epoch{must}")
-    return Finding("ok", "batches", f"{_count(min(counts))} per epoch{ranks}")
+        return Diagnosis("ok", "batches", f"unknown number per epoch{must}")
+    return Diagnosis("ok", "batches", f"{_count(min(counts))} per epoch{ranks}")
 
 
 def _count(number: float) -> int | str:
@@ -185,7 +187,7 @@ def steps_left(trainer: Trainer) -> float:
     return num_training_steps(trainer) - trainer.global_step
 
 
-def _about_schedules(trainer: Trainer) -> Iterator[Finding]:
+def _about_schedules(trainer: Trainer) -> Iterator[Diagnosis]:
     for config in trainer.lr_scheduler_configs:
         if config.interval == "step":
             left = steps_left(trainer) / steps_per_batch(trainer)
@@ -198,7 +200,7 @@ def _about_schedules(trainer: Trainer) -> Iterator[Finding]:
         yield finding
 
 
-def _about_shortened_run(trainer: Trainer, scheduler: Any) -> Finding | None:
+def _about_shortened_run(trainer: Trainer, scheduler: Any) -> Diagnosis | None:
     """Warn if a callback removes steps and it cannot be verified that the scheduler reaches its end."""
     callbacks: list[Any] = trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
     planner = next((each for each in callbacks if isinstance(each, PlansSteps)), None)
@@ -212,7 +214,7 @@ def _about_shortened_run(trainer: Trainer, scheduler: Any) -> Finding | None:
     else:
         return None
     text = f"{type(scheduler).__name__} may not reach its end: {type(planner).__name__} {effect}"
-    return Finding("warning", "learning rate", text)
+    return Diagnosis("warning", "learning rate", text)
 
 
 def _schedule_length(scheduler: Any) -> int | None:
@@ -226,7 +228,7 @@ def _schedule_length(scheduler: Any) -> int | None:
     return length if isinstance(length, int) and length > 0 else None
 
 
-def about_schedule(scheduler: Any, interval: str, num_calls: float) -> Finding:
+def about_schedule(scheduler: Any, interval: str, num_calls: float) -> Diagnosis:
     """Say whether a learning-rate scheduler is called as often as it plans.
 
     Args:
@@ -238,18 +240,18 @@ def about_schedule(scheduler: Any, interval: str, num_calls: float) -> Finding:
     moves = f"{name} is stepped every {interval}"
     other = "epoch" if interval == "step" else "step"
     if getattr(scheduler, "interval", interval) != interval:
-        return Finding("warning", "learning rate", f"{moves}; set `interval: {other}`")
+        return Diagnosis("warning", "learning rate", f"{moves}; set `interval: {other}`")
     if planned and not 1 / FAR_OFF <= num_calls / planned <= FAR_OFF:
         often = "an unknown number of times" if math.isinf(num_calls) else f"{num_calls:.0f} times"
         text = f"{moves}, {often}, but is configured for {planned} steps; set `interval: {other}`, or change its length"
-        return Finding("ok" if math.isinf(num_calls) else "warning", "learning rate", text)
+        return Diagnosis("ok" if math.isinf(num_calls) else "warning", "learning rate", text)
     if planned and num_calls < planned - 1:  # no step uses the result of the last call
         text = f"{moves}, but the run ends before its {planned} steps; set its length to {num_calls:.0f}"
-        return Finding("warning", "learning rate", text)
-    return Finding("ok", "learning rate", moves)
+        return Diagnosis("warning", "learning rate", text)
+    return Diagnosis("ok", "learning rate", moves)
 
 
-def _about_looks(trainer: Trainer, num_steps: float) -> Iterator[Finding]:
+def _about_looks(trainer: Trainer, num_steps: float) -> Iterator[Diagnosis]:
     callbacks: list[Any] = trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
     intervals = {
         type(callback).__name__: every
@@ -262,7 +264,7 @@ def _about_looks(trainer: Trainer, num_steps: float) -> Iterator[Finding]:
         yield about_looks(intervals, num_steps)
 
 
-def about_looks(intervals: Mapping[str, float], num_steps: float) -> Finding:
+def about_looks(intervals: Mapping[str, float], num_steps: float) -> Diagnosis:
     """Compare the intervals of all monitors with the length of the run.
 
     Args:
@@ -278,20 +280,20 @@ def about_looks(intervals: Mapping[str, float], num_steps: float) -> Finding:
     of = "" if math.isinf(num_steps) else f" of {num_steps:.0f}"
     each = ", ".join(f"{name} every {every:.0f}" for name, every in (rare or intervals).items())
     if not rare:
-        return Finding("ok", "monitors", f"{each}{of} steps")
+        return Diagnosis("ok", "monitors", f"{each}{of} steps")
     remedy = f"too rarely for a trend; set `every_n_steps` to {wanted:.0f} or less"
-    return Finding("warning", "monitors", f"{each}{of} steps, {remedy}")
+    return Diagnosis("warning", "monitors", f"{each}{of} steps, {remedy}")
 
 
-def _about_batch_sizes(trainer: Trainer) -> Iterator[Finding]:
+def _about_batch_sizes(trainer: Trainer) -> Iterator[Diagnosis]:
     callbacks: list[Any] = trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
     planners = [type(each).__name__ for each in callbacks if isinstance(each, PlansSteps)]
     if len(planners) > 1:
         text = f"{' and '.join(planners)} override each other; remove one of them"
-        yield Finding("warning", "batch size", text)
+        yield Diagnosis("warning", "batch size", text)
 
 
-def _about_beginnings(trainer: Trainer) -> Iterator[Finding]:
+def _about_beginnings(trainer: Trainer) -> Iterator[Diagnosis]:
     """Name plug-ins whose first effect lies beyond the end of the training."""
     num_steps = num_training_steps(trainer)
     for plugin in (*trainer.callbacks, trainer.strategy):  # type: ignore[attr-defined]  # set by a connector
@@ -302,17 +304,17 @@ def _about_beginnings(trainer: Trainer) -> Iterator[Finding]:
                     f"{type(plugin).__name__} starts at step {first:.0f}, but the run ends at step "
                     f"{num_steps:.0f}; lower `{setting}`"
                 )
-                yield Finding("warning", "settings", text)
+                yield Diagnosis("warning", "settings", text)
 
 
-def about_random_states(trainer: Trainer) -> Finding:
+def about_random_states(trainer: Trainer) -> Diagnosis:
     """Say whether checkpoints hold the random generators, from which dropout draws."""
     plugins = (*trainer.callbacks, trainer.strategy)  # type: ignore[attr-defined]  # set by a connector
     keepers = [type(each).__name__ for each in plugins if isinstance(each, KeepsRandomStates)]
     if keepers:
-        return Finding("ok", "random states", f"{keepers[0]} keeps them in checkpoints")
+        return Diagnosis("ok", "random states", f"{keepers[0]} keeps them in checkpoints")
     text = (
         "not in checkpoints: dropout and shuffling will differ after resuming; add the callback "
         "`lightning_sgd.RandomStates`"
     )
-    return Finding("warning", "random states", text)
+    return Diagnosis("warning", "random states", text)

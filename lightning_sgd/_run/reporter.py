@@ -12,6 +12,7 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.utilities import rank_zero_info
 
 from lightning_sgd._inputs.validation import warn_at_user_line
+from lightning_sgd._run._message import MessageLike
 from lightning_sgd._run.finding import Finding, by_severity, full_text
 from lightning_sgd._run.instances import Instance, numbered_key
 from lightning_sgd._run.log import keep_metrics
@@ -113,7 +114,7 @@ class Reporter:
     def _announce_start(
         self,
         trainer: Trainer,
-        message: str,
+        message: MessageLike,
         *,
         advice: Sequence[Finding] = (),
         is_custom: bool = False,

@@ -19,7 +19,14 @@ from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd._lightning.bases import TrainerDDPStrategy
 from lightning_sgd._lightning.fit_watcher import FitWatcher
 from lightning_sgd._lightning.patches import Patches
-from lightning_sgd._run._message import advice_lines, closing_lines, is_verbose, start_line
+from lightning_sgd._run._message import (
+    Message,
+    MessageLike,
+    advice_lines,
+    closing_lines,
+    is_verbose,
+    start_line,
+)
 from lightning_sgd._run.earlier_results import EarlierResults, send_earlier_results
 from lightning_sgd._run.failure import Deadline, print_on_any_rank, sigterm_postponed
 from lightning_sgd._run.finding import Finding, capitalized, full_text, sentences
@@ -111,7 +118,7 @@ class Run:
     def announce_start(
         self,
         instance: Instance,
-        message: str,
+        message: MessageLike,
         *,
         advice: Sequence[Finding] = (),
         warnings: Sequence[Finding] = (),
@@ -122,6 +129,8 @@ class Run:
         Args:
             warnings: Those of the first measurement. They are not printed again.
         """
+        if not is_custom:
+            message = Message.of(message).printable()
         lines = [start_line(instance.name, message, is_custom=is_custom)]
         for finding in advice:
             lines += advice_lines(finding)

@@ -16,7 +16,7 @@ from packaging.version import InvalidVersion, Version
 
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._run.preflight import (
-    Finding,
+    Diagnosis,
     Level,
     about_random_states,
     about_version,
@@ -59,7 +59,7 @@ def examine(config: str | None = None, dry_run: bool = True) -> None:
     if config and parser.level != "problem":
         findings += examine_config(config, dry_run)
     elif config:
-        findings.append(Finding("warning", "config", "skipped, since it needs LightningCLI"))
+        findings.append(Diagnosis("warning", "config", "skipped, since it needs LightningCLI"))
     for finding in findings:
         style = STYLES[finding.level]
         console.print(f"[{style}]{finding.level:8}[/]", end=" ")
@@ -74,11 +74,11 @@ def examine(config: str | None = None, dry_run: bool = True) -> None:
         raise SystemExit(1)
 
 
-def examine_machine() -> Iterator[Finding]:
+def examine_machine() -> Iterator[Diagnosis]:
     """Examine versions, advisories, GPU and shared memory."""
     names = ("torch", "lightning", "lightning-sgd")
     versions = [f"python {platform.python_version()}", *(f"{n} {version(n)}" for n in names)]
-    yield Finding("ok", "versions", ", ".join(versions))
+    yield Diagnosis("ok", "versions", ", ".join(versions))
     yield from about_version("lightning", version("lightning"))
     yield about_tested("Python", platform.python_version())
     yield about_tested("torch", version("torch"))
@@ -89,20 +89,20 @@ def examine_machine() -> Iterator[Finding]:
     yield about_shared_memory(free)
 
 
-def about_tested(name: str, installed: str) -> Finding:
+def about_tested(name: str, installed: str) -> Diagnosis:
     """Say whether a minor version of Python or torch is tested, and warn if it is newer than all tested ones."""
     minor = ".".join(installed.split(".")[:2])
     *earlier, newest = TESTED[name]
     subject = f"{name} version"
     if minor in TESTED[name]:
-        return Finding("ok", subject, f"{minor} is tested")
+        return Diagnosis("ok", subject, f"{minor} is tested")
     text = f"{minor} is untested: lightning-sgd is tested with {', '.join(earlier)} and {newest}"
     if Version(minor) < Version(newest):
-        return Finding("ok", subject, text)
-    return Finding("warning", subject, f"{text}; upgrade lightning-sgd, or use {name} {newest}")
+        return Diagnosis("ok", subject, text)
+    return Diagnosis("warning", subject, f"{text}; upgrade lightning-sgd, or use {name} {newest}")
 
 
-def about_lightning(installed: str) -> Finding:
+def about_lightning(installed: str) -> Diagnosis:
     """Look a version of lightning up in the advisories.
 
     Example:
@@ -113,25 +113,25 @@ def about_lightning(installed: str) -> Finding:
         number = Version(installed)
     except InvalidVersion:
         text = f"'{installed}' is not a valid version of lightning, so advisories cannot be checked; reinstall it"
-        return Finding("warning", "advisories", text)
+        return Diagnosis("warning", "advisories", text)
     # Also what somebody built again from the same source, such as 2.6.3.post1.
     if Version(number.base_version) in MALICIOUS:
         text = (
             f"lightning {installed} is a malicious release that steals credentials ({ADVISORY}): uninstall it, and "
             "replace every secret that this machine holds"
         )
-        return Finding("problem", "advisories", text)
+        return Diagnosis("problem", "advisories", text)
     if number < SAFE_CHECKPOINTS:
         where = "`load_from_checkpoint`" + (" and `ckpt_path`" if number < SAFE_RESUME else "")
         text = (
             f"lightning {installed} can run code from a checkpoint in {where}: load only checkpoints that you trust, "
             "or upgrade to 2.6.6"
         )
-        return Finding("warning", "advisories", text)
-    return Finding("ok", "advisories", f"none that we know of for lightning {installed}")
+        return Diagnosis("warning", "advisories", text)
+    return Diagnosis("ok", "advisories", f"none that we know of for lightning {installed}")
 
 
-def about_torch(installed: str) -> list[Finding]:
+def about_torch(installed: str) -> list[Diagnosis]:
     """Warn of a version of torch in which ``weights_only=True`` is no protection.
 
     Example:
@@ -144,21 +144,21 @@ def about_torch(installed: str) -> list[Finding]:
         f"torch {installed} can run code from a crafted checkpoint even with `weights_only=True` "
         "(GHSA-63cw-57p8-fm3p): use only checkpoints and ranks that you trust, or upgrade to 2.10"
     )
-    return [Finding("warning", "torch", text)]
+    return [Diagnosis("warning", "torch", text)]
 
 
-def _about_gpus() -> Finding:
+def _about_gpus() -> Diagnosis:
     if torch.backends.mps.is_available():
         text = "Apple MPS; strategies with several ranks need `accelerator: cpu`"
-        return Finding("ok", "GPU", text)
+        return Diagnosis("ok", "GPU", text)
     if not torch.cuda.is_available():
-        return Finding("ok", "GPU", "none; training runs on the CPU")
+        return Diagnosis("ok", "GPU", "none; training runs on the CPU")
     properties = [torch.cuda.get_device_properties(i) for i in range(torch.cuda.device_count())]
     each = ", ".join(f"{p.name} ({p.total_memory / 2**30:.0f} GiB)" for p in properties)
-    return Finding("ok", "GPU", each)
+    return Diagnosis("ok", "GPU", each)
 
 
-def about_shared_memory(free: int | None) -> Finding:
+def about_shared_memory(free: int | None) -> Diagnosis:
     """Judge the free space through which processes pass tensors to each other.
 
     Args:
@@ -169,15 +169,15 @@ def about_shared_memory(free: int | None) -> Finding:
         'warning'
     """
     if free is None:
-        return Finding("ok", "shared memory", f"this system has no {SHARED_MEMORY}")
+        return Diagnosis("ok", "shared memory", f"this system has no {SHARED_MEMORY}")
     size = f"{free / 2**30:.1f} GiB free in {SHARED_MEMORY}"
     if free >= ENOUGH_SHARED_MEMORY:
-        return Finding("ok", "shared memory", size)
+        return Diagnosis("ok", "shared memory", size)
     text = f"{size}; DataLoader workers may crash; in Docker pass `--shm-size=8g`"
-    return Finding("warning", "shared memory", text)
+    return Diagnosis("warning", "shared memory", text)
 
 
-def examine_config(file: str, dry_run: bool = True) -> Iterator[Finding]:
+def examine_config(file: str, dry_run: bool = True) -> Iterator[Diagnosis]:
     """Instantiate a config and check its data loader, strategy, plug-ins and memory."""
     from lightning_sgd.cli.dry_run import about_warnings
     from lightning_sgd.cli.training import Preview
@@ -188,12 +188,12 @@ def examine_config(file: str, dry_run: bool = True) -> Iterator[Finding]:
             warnings.simplefilter("always")
             built = Preview("fit", "--config", file)
     except UsageError as error:
-        yield Finding("problem", "config", str(error))
+        yield Diagnosis("problem", "config", str(error))
         return
     except UnicodeDecodeError as error:
-        yield Finding("problem", "config", f"{file} is not UTF-8 text: {error}")
+        yield Diagnosis("problem", "config", f"{file} is not UTF-8 text: {error}")
         return
-    yield Finding("ok", "config", f"{file} builds a {type(built.model).__name__}")
+    yield Diagnosis("ok", "config", f"{file} builds a {type(built.model).__name__}")
     findings = [
         _about_loader(built),
         about_random_states(built.trainer),
@@ -203,11 +203,13 @@ def examine_config(file: str, dry_run: bool = True) -> Iterator[Finding]:
     if dry_run and all(each.level != "problem" for each in findings):
         findings += _dry_run(file, built)
     else:
-        findings.append(Finding("warning", "dry run", "skipped; plug-ins and memory are unchecked"))
+        findings.append(
+            Diagnosis("warning", "dry run", "skipped; plug-ins and memory are unchecked")
+        )
     yield from dict.fromkeys(findings)
 
 
-def _dry_run(file: str, built: CommandLine) -> list[Finding]:
+def _dry_run(file: str, built: CommandLine) -> list[Diagnosis]:
     """Make the dry run on the devices of this node."""
     from lightning_sgd.cli.dry_run import dry_run, dry_run_on_ranks
     from lightning_sgd.strategies import ElasticLocalSGDStrategy
@@ -220,7 +222,7 @@ def _dry_run(file: str, built: CommandLine) -> list[Finding]:
         words.append(f"--trainer.strategy.class_path={cls.__module__}.{cls.__qualname__}")
         words += [f"--trainer.strategy.{setting}" for setting in ONE_REPLICA]
         text = "trained one replica alone; the lighthouse and the other replicas were not contacted"
-        findings.append(Finding("warning", "dry run", text))
+        findings.append(Diagnosis("warning", "dry run", text))
     elif trainer.strategy.launcher is None:
         return dry_run(built)
     if trainer.num_nodes > 1:
@@ -228,7 +230,7 @@ def _dry_run(file: str, built: CommandLine) -> list[Finding]:
         if about_strategy(trainer, trainer.num_devices).level == "problem":
             words.append("--trainer.strategy=auto")
             text += ", and left out the strategy, which needs more ranks"
-        findings.append(Finding("warning", "dry run", text))
+        findings.append(Diagnosis("warning", "dry run", text))
     return [*findings, *dry_run_on_ranks(*words)]
 
 
@@ -250,7 +252,7 @@ def check_config(file: str) -> None:
         return  # the parser of the command tells more, with the nearest name or the line
 
 
-def _about_loader(built: CommandLine) -> Finding:
+def _about_loader(built: CommandLine) -> Diagnosis:
     """Say whether the training loader can continue in the middle of an epoch."""
     from lightning.pytorch.utilities.combined_loader import CombinedLoader
 
@@ -268,17 +270,19 @@ def _about_loader(built: CommandLine) -> Finding:
         text = (
             f"`train_dataloader` of {type(source).__name__} fails: {type(error).__name__}: {error}"
         )
-        return Finding("problem", "data", text)
+        return Diagnosis("problem", "data", text)
     if any(isinstance(callback, PrioritySampling) for callback in built.trainer.callbacks):  # type: ignore[attr-defined]
-        return Finding("ok", "data", "PrioritySampling resumes its draws in the middle of an epoch")
+        return Diagnosis(
+            "ok", "data", "PrioritySampling resumes its draws in the middle of an epoch"
+        )
     reasons = (why_not_indexed(loader) for loader in loaders if not saves_position(loader))
     if reason := next(filter(None, reasons), None):
         text = f"{reason}, so a run resumed mid-epoch repeats or skips samples"
-        return Finding("warning", "data", f"{text}; save checkpoints at the end of an epoch")
-    return Finding("ok", "data", "the training loader resumes in the middle of an epoch")
+        return Diagnosis("warning", "data", f"{text}; save checkpoints at the end of an epoch")
+    return Diagnosis("ok", "data", "the training loader resumes in the middle of an epoch")
 
 
-def about_strategy(trainer: Trainer, ranks: int | None = None) -> Finding:
+def about_strategy(trainer: Trainer, ranks: int | None = None) -> Diagnosis:
     """Say whether the strategy of a trainer suits its number of ranks and its devices."""
     from lightning.pytorch.accelerators import CPUAccelerator
 
@@ -304,18 +308,18 @@ def about_strategy(trainer: Trainer, ranks: int | None = None) -> Finding:
         if isinstance(strategy, GossipPGAStrategy) and not alone:
             strategy.topology.on(replicas)
     except ValueError as error:
-        return Finding("problem", "strategy", f"{name} on {count}: {error}")
+        return Diagnosis("problem", "strategy", f"{name} on {count}: {error}")
     if isinstance(strategy, ElasticLocalSGDStrategy):
         alone, count = False, f"{count} per replica"
         try:
             import_torchft()
         except ImportError as error:  # a single replica trains without it
             level: Level = "problem" if strategy.num_replicas > 1 else "warning"
-            return Finding(level, "strategy", str(error))
+            return Diagnosis(level, "strategy", str(error))
     if alone and name in {plugin.name for plugin in plugins("strategy")}:
         text = f"{name} on one rank has nothing to exchange with: raise `trainer.devices` or `num_nodes`"
-        return Finding("warning", "strategy", text)
+        return Diagnosis("warning", "strategy", text)
     if is_instance(trainer.accelerator, CPUAccelerator) and trainer.num_devices > cores:
         text = f"{name} starts {trainer.num_devices} processes on {cores} CPU cores: they will compete for them"
-        return Finding("warning", "strategy", text)
-    return Finding("ok", "strategy", f"{name} on {count}")
+        return Diagnosis("warning", "strategy", text)
+    return Diagnosis("ok", "strategy", f"{name} on {count}")

@@ -27,7 +27,7 @@ from torch.utils._pytree import tree_leaves
 
 from lightning_sgd._lightning.launchers import launch_as_scripts
 from lightning_sgd._lightning.namespaces import is_instance
-from lightning_sgd._run.preflight import Finding, examine_settings
+from lightning_sgd._run.preflight import Diagnosis, examine_settings
 from lightning_sgd._tensors.shards import local_part
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.cli.training import CommandLine, Preview
@@ -47,7 +47,7 @@ class _Probe(Callback):
     """Collects findings, and ends the run."""
 
     def __init__(self) -> None:
-        self.findings: list[Finding] = []
+        self.findings: list[Diagnosis] = []
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self.findings += [each for each in examine_settings(trainer) if each.level != "ok"]
@@ -55,7 +55,7 @@ class _Probe(Callback):
             if isinstance(callback, Monitor) and (
                 reason := callback.idle_reason(trainer, pl_module)
             ):
-                self.findings.append(Finding("warning", type(callback).__name__, reason))
+                self.findings.append(Diagnosis("warning", type(callback).__name__, reason))
 
     def on_train_batch_end(self, trainer: Trainer, *_: Any) -> None:
         if trainer.global_step >= min(NUM_STEPS, trainer.estimated_stepping_batches):
@@ -64,7 +64,7 @@ class _Probe(Callback):
             raise _Finished
 
 
-def dry_run(built: CommandLine) -> list[Finding]:
+def dry_run(built: CommandLine) -> list[Diagnosis]:
     """Train briefly in this process, without a sanity check, checkpoints or the config's loggers."""
     trainer: Any = built.trainer
     probe = _Probe()
@@ -79,14 +79,14 @@ def dry_run(built: CommandLine) -> list[Finding]:
                 trainer.fit(built.model, datamodule=built.datamodule)
         except (Exception, SystemExit) as error:  # whatever the user's code raises is the finding
             text = f"stopped at the first error{_origin(error)}: {type(error).__name__}: {_one_line(error)}"
-            probe.findings.append(Finding("problem", "dry run", text))
+            probe.findings.append(Diagnosis("problem", "dry run", text))
         finally:
             logging.disable(logging.NOTSET)
     reported = tuple(finding.text for finding in probe.findings)  # an idle monitor warns too
     return [*(f for f in about_warnings(caught) if not f.text.endswith(reported)), *probe.findings]
 
 
-def dry_run_on_ranks(*words: str) -> list[Finding]:
+def dry_run_on_ranks(*words: str) -> list[Diagnosis]:
     """Make the dry run in a new process, which Lightning may start again for each further rank."""
     with tempfile.TemporaryDirectory() as folder:
         log = Path(folder, "log")
@@ -103,14 +103,14 @@ def dry_run_on_ranks(*words: str) -> list[Finding]:
                     check=False,
                 )
             except subprocess.TimeoutExpired:
-                return [Finding("problem", "dry run", f"no result after {MAX_SECONDS} s")]
+                return [Diagnosis("problem", "dry run", f"no result after {MAX_SECONDS} s")]
         if reports := sorted(Path(folder).glob("*.json")):
-            return [Finding(*row) for row in json.loads(reports[0].read_bytes())]
+            return [Diagnosis(*row) for row in json.loads(reports[0].read_bytes())]
         last = _one_line(log.read_text(errors="replace", encoding="utf-8"))[-300:]
-    return [Finding("problem", "dry run", f"the process died, possibly out of memory: {last}")]
+    return [Diagnosis("problem", "dry run", f"the process died, possibly out of memory: {last}")]
 
 
-def about_warnings(caught: Iterable[warnings.WarningMessage]) -> Iterator[Finding]:
+def about_warnings(caught: Iterable[warnings.WarningMessage]) -> Iterator[Diagnosis]:
     """Turn the warnings of plug-ins and of the user's code into findings, each once."""
     texts = (
         _one_line(each.message)
@@ -118,7 +118,7 @@ def about_warnings(caught: Iterable[warnings.WarningMessage]) -> Iterator[Findin
         if each.category.__module__.startswith("lightning_sgd")
         or (each.category is UserWarning and not LIBRARIES & set(Path(each.filename).parts))
     )
-    return (Finding("warning", "plug-ins", text) for text in dict.fromkeys(texts))
+    return (Diagnosis("warning", "plug-ins", text) for text in dict.fromkeys(texts))
 
 
 def _origin(error: BaseException) -> str:
@@ -133,7 +133,7 @@ def _one_line(message: object) -> str:
     return " ".join(str(message).split())
 
 
-def _about_memory(trainer: Trainer) -> Finding:
+def _about_memory(trainer: Trainer) -> Diagnosis:
     parameters = list(trainer.lightning_module.parameters())
     parts = {
         "frozen weights": [p for p in parameters if not p.requires_grad],
@@ -154,7 +154,7 @@ def _about_memory(trainer: Trainer) -> Finding:
         unit = 1 if sys.platform == "darwin" else 1024
         peak = unit * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
         text = f"{decimal(peak)} process peak, including {text}"
-    return Finding("ok", "memory per rank", text)
+    return Diagnosis("ok", "memory per rank", text)
 
 
 def _run_rank(folder: str, *words: str) -> None:

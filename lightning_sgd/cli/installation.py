@@ -10,7 +10,7 @@ from tempfile import TemporaryDirectory
 from lightning_utilities.core.imports import RequirementCache
 from packaging.requirements import Requirement
 
-from lightning_sgd._run.preflight import Finding
+from lightning_sgd._run.preflight import Diagnosis
 from lightning_sgd._system.commands import PROG
 from lightning_sgd.cli.errors import UsageError
 
@@ -39,7 +39,7 @@ def check_parser() -> None:
             raise UsageError(finding.text)
 
 
-def about_parser() -> Finding:
+def about_parser() -> Diagnosis:
     """Parse and instantiate a small config, and report the outcome in one line."""
     requirement = _requirement()
     is_met = bool(RequirementCache(requirement))
@@ -53,11 +53,11 @@ def about_parser() -> Finding:
             text = f"a small config fails ({cause}): run `pip check` to find conflicting packages"
         else:
             text = f"lightning {version('lightning')} cannot use {installed} ({cause}): {remedy}"
-        return Finding("problem", SUBJECT, text)
+        return Diagnosis("problem", SUBJECT, text)
     text = f"parses and instantiates a small config with {installed}"
     if is_met:
-        return Finding("ok", SUBJECT, text)
-    return Finding("warning", SUBJECT, f"{text}, but other configs may fail: {remedy}")
+        return Diagnosis("ok", SUBJECT, text)
+    return Diagnosis("warning", SUBJECT, f"{text}, but other configs may fail: {remedy}")
 
 
 def _requirement() -> str:

@@ -18,7 +18,7 @@ from lightning_sgd._inputs.validation import Words, expect, warn_no_effect
 from lightning_sgd._lightning.cli import OptimizerHookMixin, automatic_settings, config_value
 from lightning_sgd._lightning.namespaces import is_overridden
 from lightning_sgd._lightning.patches import Patches
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.instances import Instance
 from lightning_sgd._run.run import Run
 from lightning_sgd.optimizers import param_groups
@@ -105,7 +105,7 @@ class _Recipe:
     hand_over: Callable[..., Any]
     _params: list[nn.Parameter] = field(default_factory=list)
     _built: dict[str, Any] = field(default_factory=dict)
-    _sentence: str = ""
+    _sentence: MessageLike = ""
 
     def configure(self, model: LightningModule) -> Any:
         if not self._built or list(map(id, model.parameters())) != list(map(id, self._params)):

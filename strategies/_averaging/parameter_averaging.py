@@ -21,7 +21,7 @@ from lightning_sgd._inputs.validation import (
 )
 from lightning_sgd._lightning.loops import skips_backward
 from lightning_sgd._planning.round_costs import MAX_PRODUCT, MIN_REPLICAS, advised_periods
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding
 from lightning_sgd.callbacks._monitoring.batch_norms import batch_norms
 from lightning_sgd.functional.distributed.local_sgd import PeriodSchedule
@@ -594,7 +594,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         decisions = dict.fromkeys(each.describe() for each in self._scaled_steps.values())
         return f"learning rate {', '.join(decisions)}; "
 
-    def _introduction(self) -> str:
+    def _introduction(self) -> MessageLike:
         # First, because a long start message is cut.
         introduction = self._describe_compensation() + super()._introduction()
         is_matched = any(second_moments(each.replica) for each in self._rounds.matchings)

@@ -12,7 +12,7 @@ from torch.nn import Module
 from torch.nn.parameter import is_lazy
 
 from lightning_sgd._lightning.loops import num_stepped_batches
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding
 from lightning_sgd._run.log import log_metrics, logger_names
 from lightning_sgd._run.run import Run
@@ -89,7 +89,7 @@ class TrafficLog:
         self.payload = Payload(self.trainer.lightning_module)
         return StepClock(self.trainer, self.counts, self.payload)
 
-    def introduction(self, how: str) -> str:
+    def introduction(self, how: MessageLike) -> MessageLike:
         """Return the start message around the method's description, and count from here."""
         method, exchange = self.method, self.exchange
         self._resumed_at = [replica.num_steps for replica in method.replicas]

@@ -22,6 +22,7 @@ from lightning_sgd._lightning.launchers import ProgressLauncher, connect_ranks
 from lightning_sgd._lightning.model_parallel import materialize
 from lightning_sgd._lightning.modules import attached_trainer
 from lightning_sgd._lightning.plugins import keep_batchnorm
+from lightning_sgd._run._message import MessageLike
 from lightning_sgd._run.checks import check_data_loader, check_folders
 from lightning_sgd._run.finding import Finding
 from lightning_sgd._run.preflight import preflight
@@ -684,13 +685,13 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
     def _trainer(self) -> Trainer:
         return self._module.trainer
 
-    def _introduction(self) -> str:
-        how = self.describe() if self.num_replicas > 1 else self.describe_alone()
+    def _introduction(self) -> MessageLike:
+        how: MessageLike = self.describe() if self.num_replicas > 1 else self.describe_alone()
         if how and not self._has_custom_start():
             how = self._describe()
         return self._traffic_log.introduction(how)
 
-    def _describe(self) -> str:
+    def _describe(self) -> MessageLike:
         """Return :meth:`describe` with its details marked."""
         return self.describe()
 

@@ -25,7 +25,7 @@ from lightning_sgd._inputs.validation import (
     warn_no_effect,
     warn_outside_intended_use,
 )
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding
 from lightning_sgd._system.terminal import printable
 from lightning_sgd.aggregation import Aggregator, Attack, Mimic
@@ -248,7 +248,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
         """Describe the rule, and whose gradients it combines."""
         return str(self._describe())
 
-    def _describe(self) -> str:
+    def _describe(self) -> MessageLike:
         units = {
             "rank": "",
             "micro_batch": ", one per micro-batch",

@@ -28,7 +28,7 @@ from lightning_sgd._lightning.modules import attached_trainer
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._lightning.signals import EXIT_CODE, sigterm_exception
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding
 from lightning_sgd._run.log import logger_names
 from lightning_sgd._tensors.batches import tensors_in
@@ -338,7 +338,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         guard_model_checkpoints(self._patches, trainer, self._may_save)
         super().on_train_start()
 
-    def _introduction(self) -> str:
+    def _introduction(self) -> MessageLike:
         ranks = "" if self.world_size == 1 else f" with {self.world_size} ranks"
         size = format_bytes(self.replicas[0].num_bytes)
         what = f"replica {self.replica_id} of {self.num_replicas}{ranks}, " + detail(

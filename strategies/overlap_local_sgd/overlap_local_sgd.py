@@ -13,7 +13,7 @@ from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, expect_one_of, expect_whole
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd.functional.distributed.outer_optimizer import (
     MakeOptimizer,
     describe_outer_step,
@@ -289,7 +289,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         """Describe when models are pulled back, and how that changes the learning rate."""
         return str(self._describe())
 
-    def _describe(self) -> str:
+    def _describe(self) -> MessageLike:
         waits = "" if self.in_background else ", without overlap"
         drift = self._describe_drift()
         begin, parts = describe_warm_up(self.warmup_steps), self._describe_exchange()

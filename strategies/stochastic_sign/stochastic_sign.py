@@ -20,7 +20,7 @@ from lightning_sgd._inputs.validation import (
     is_finite_at_least,
     warn_no_effect,
 )
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, with_caveat, with_details
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.flat_buffers import carry_over, spans
@@ -219,7 +219,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         """Describe how gradients are compressed and aggregated."""
         return str(self._describe())
 
-    def _describe(self) -> str:
+    def _describe(self) -> MessageLike:
         unit = "micro-batch" if self._micro_batches_vote else "rank"
         how = "with error feedback" if self.error_feedback else "by majority"
         if self.feedback_rule == "vote":

@@ -44,34 +44,34 @@ def test_it_is_computed_from_the_published_results(claim, root):
     assert (judgement.verdict == "reproduced") == (not judgement.reason)
 
 
-def inside(finding):
+def inside(quantity):
     """A number in the middle of the band, or near its only end."""
-    ends = [end for end in (finding.low, finding.high) if math.isfinite(end)]
+    ends = [end for end in (quantity.low, quantity.high) if math.isfinite(end)]
     if len(ends) == 1:
-        return ends[0] + (1 if finding.low == ends[0] else -1)
+        return ends[0] + (1 if quantity.low == ends[0] else -1)
     return fmean(ends) if ends else 0.0
 
 
-def outside(finding):
+def outside(quantity):
     """Numbers just beyond the ends of the band, and none at all."""
-    below = math.nextafter(finding.low, -math.inf)
-    return [x for x in (below, math.nextafter(finding.high, math.inf)) if math.isfinite(x)] + [
+    below = math.nextafter(quantity.low, -math.inf)
+    return [x for x in (below, math.nextafter(quantity.high, math.inf)) if math.isfinite(x)] + [
         math.nan
     ]
 
 
 @CLAIMS
 def test_wrong_numbers_change_the_verdict(claim):
-    right = [inside(finding) for finding in claim.findings]
+    right = [inside(quantity) for quantity in claim.quantities]
     assert claim.judge(right) == record.Judgement("reproduced", claim.judge(right).found)
-    banded = [i for i, finding in enumerate(claim.findings) if finding.has_band]
+    banded = [i for i, quantity in enumerate(claim.quantities) if quantity.has_band]
     assert banded, "a claim without a band cannot fail"
     for i in banded:
-        for wrong in outside(claim.findings[i]):
+        for wrong in outside(claim.quantities[i]):
             judgement = claim.judge([*right[:i], wrong, *right[i + 1 :]])
-            refutes = i == banded[0] or claim.findings[i].is_control
+            refutes = i == banded[0] or claim.quantities[i].is_control
             assert judgement.verdict == ("not reproduced" if refutes else "partly")
-            assert judgement.reason == claim.findings[i].otherwise != ""
+            assert judgement.reason == claim.quantities[i].otherwise != ""
 
 
 @pytest.mark.parametrize(

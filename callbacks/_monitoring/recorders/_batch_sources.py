@@ -14,7 +14,7 @@ from lightning.pytorch import Trainer
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._tensors._rendezvous import reduce_step
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd._tensors.distributed import reduce_max
@@ -51,7 +51,9 @@ class Source(ABC):
         widths: By parameter, its number of columns in the terms.
     """
 
-    name, words, is_shared = "", "", False
+    name = ""
+    words: MessageLike = ""
+    is_shared = False
     contradiction: str | None = None
 
     def __init__(self, num_coordinates: int | None) -> None:

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
+from lightning_sgd._run._message import MessageLike
 from lightning_sgd._run.length import num_training_steps
 from lightning_sgd._tensors.distributed import reduce_max, reduce_sum
 from lightning_sgd._tensors.shards import local_part
@@ -90,7 +91,7 @@ class NoiseRecorder(Recorder):
         """Time spent in hooks on tensors and modules."""
         return self._taps.seconds
 
-    def describe(self, trainer: Trainer) -> str:
+    def describe(self, trainer: Trainer) -> MessageLike:
         """Name the source."""
         return self._source.words if self._source else "the gradients of the training steps"
 

@@ -23,7 +23,7 @@ from lightning_sgd._inputs.validation import (
     warn_at_user_line,
     warn_no_effect,
 )
-from lightning_sgd._run._message import detail
+from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.instances import Instance
 from lightning_sgd._run.run import Run
 from lightning_sgd.data._resumable_module import ResumableDataModule
@@ -359,7 +359,7 @@ class TableDataModule(ResumableDataModule):
             "generator": torch.Generator(),
         }
 
-    def _describe(self, coding: TableCoding) -> str:
+    def _describe(self, coding: TableCoding) -> MessageLike:
         """Summarize the split and the inferred types."""
         table, target, parts = coding.with_decimals(self._read()), coding.target, self._split()
         rows = ", ".join(
@@ -375,7 +375,7 @@ class TableDataModule(ResumableDataModule):
         }[target.task]
         if target.task == "regression" and not self.standardize_target:
             goal = "numbers"
-        hint = ""
+        hint: MessageLike = ""
         if target.task == "regression" and self.task == "auto":
             values = np.unique(table.numbers(target.name))
             if len(values) <= FEW_VALUES and not (values % 1).any():
