@@ -198,7 +198,7 @@ ecosystem: trackers .venv-ecosystem/.done ## Run trackers, and add the plug-ins 
 	.venv-trackers/bin/python -m pip install --quiet --disable-pip-version-check --no-compile --requirement benchmarks/ecosystem/trackers.txt --editable '.[examples,report]'
 	@touch $@
 
-trackers: .venv-trackers/.done ## Check two runs each under W&B (offline), MLflow (files and SQLite) and TensorBoard, in .venv-trackers
+trackers: .venv-trackers/.done ## Check runs under W&B (offline), MLflow (files and SQLite) and TensorBoard, with forks and a failing store, in .venv-trackers
 	.venv-trackers/bin/python -m benchmarks.ecosystem.trackers
 
 bench: $(VENV)/.dev ## Benchmark every method beside its peers; those on Fashion-MNIST only where it is installed

@@ -10,6 +10,7 @@ import signal
 import threading
 import warnings
 from dataclasses import asdict
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -19,7 +20,6 @@ from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.plugins import TorchCheckpointIO
 from support.settings import SETTINGS
 from support.training import trainer
-from support.waiting import HANG_SECONDS
 from torch import nn
 from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
@@ -220,19 +220,106 @@ def test_findings_that_fail_leave_the_error_and_the_other_findings(
     assert codes(monitor) == ["no_collapse"]
 
 
-def test_findings_that_block_do_not_hold_the_error_back(tmp_path, monkeypatch, caplog):
-    released = threading.Event()
+def test_samples_are_loaded_in_the_main_thread_until_the_deadline(tmp_path, monkeypatch, caplog):
+    loaded_in = []  # each sample takes a second of a simulated clock
+
+    class Slow(TensorDataset):
+        def __getitem__(self, index):
+            loaded_in.append(threading.current_thread())
+            torch.rand(())
+            return super().__getitem__(index)
+
+    x, y = loader().dataset.tensors
+    data = DataLoader(Slow(x * math.nan, y), 32)
+    monkeypatch.setattr(failure, "time", SimpleNamespace(monotonic=lambda: len(loaded_in)))
+    states = []
+    noting = LambdaCallback(on_exception=lambda *_: states.append(torch.get_rng_state()))
+    monitor, threads = HardSampleMonitor(), set(threading.enumerate())
+    with pytest.raises(FloatingPointError), caplog.at_level("INFO"):
+        logging_trainer(tmp_path, monitor, noting).fit(Model(strict=True), data)
+    assert loaded_in == [threading.main_thread()] * (32 + 10)
+    assert torch.equal(torch.get_rng_state(), *states)
+    assert set(threading.enumerate()) <= threads
+    assert codes(monitor) == ["non_finite_loss"]
+    assert "the findings are incomplete" in caplog.text
+
+
+def test_a_device_that_does_not_respond_is_not_read(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(failure, "MAX_SECONDS", 0.01)
-    monkeypatch.setattr(
-        RankMonitor, "_findings_so_far", lambda *_: released.wait(HANG_SECONDS) * []
-    )
+    monkeypatch.setattr(torch.cpu.Event, "query", lambda _: False)
+    monkeypatch.setattr(RankMonitor, "_findings_so_far", lambda *_: pytest.fail("it would block"))
     run = logging_trainer(tmp_path, rank_monitor(), At(3, raising(ValueError("theirs"))))
     with pytest.raises(ValueError, match="theirs"), caplog.at_level("INFO"):
         run.fit(Model(), loader())
-    (thread,) = (each for each in threading.enumerate() if each.name == failure.THREAD_NAME)
-    released.set()
-    thread.join()
     assert "the findings are incomplete" in caplog.text
+    assert stored(tmp_path)["run"]["status"] == "failed"
+
+
+def test_a_handler_of_sigterm_that_raises_does_not_cost_the_findings(tmp_path, monkeypatch):
+    """The launcher sends the signal when another rank has exited, and Lightning's handler then fails to reach it."""
+    make, calls = RankMonitor._findings_so_far, []
+
+    def handler(*_):
+        calls.append(codes(monitor))
+        raise RuntimeError("Connection closed by peer")
+
+    def make_after_signal(*args):
+        signal.raise_signal(signal.SIGTERM)
+        return make(*args)
+
+    monkeypatch.setattr(RankMonitor, "_findings_so_far", make_after_signal)
+    monitor, before = rank_monitor(), signal.signal(signal.SIGTERM, handler)
+    try:
+        with pytest.raises(ValueError, match="theirs"):
+            logging_trainer(tmp_path, monitor, At(30, raising(ValueError("theirs")))).fit(
+                Model(), loader()
+            )
+    finally:
+        signal.signal(signal.SIGTERM, before)
+    assert calls == [["no_collapse"]]
+
+
+@pytest.mark.parametrize(
+    "hook", ["on_fit_start", "on_train_start", "on_train_end", "on_fit_end", "teardown"]
+)
+def test_the_run_is_marked_before_the_first_exception_hook(tmp_path, hook):
+    seen = []
+    first = LambdaCallback(on_exception=lambda *_: seen.append(stored(tmp_path)["run"]))
+    failing = LambdaCallback(**{hook: raising(ValueError("theirs"))})
+    run = logging_trainer(tmp_path, first, HardSampleMonitor(), failing, max_epochs=1)
+    with pytest.raises(ValueError, match="theirs"):
+        run.fit(Model(), loader())
+    assert seen == [stored(tmp_path)["run"]]
+    assert (seen[0]["status"], seen[0]["error"]) == ("failed", "ValueError")
+
+
+@pytest.mark.parametrize("place", [0, 2], ids=["before ours", "after ours"])
+def test_an_exception_hook_that_raises_leaves_the_findings_and_no_patch(tmp_path, place):
+    monitors = [rank_monitor(), HardSampleMonitor()]
+    callbacks = [*monitors, At(30, raising(ValueError("theirs")))]
+    callbacks.insert(place, LambdaCallback(on_exception=raising(ConnectionError("no mail"))))
+    run = logging_trainer(tmp_path, *callbacks, strategy=lightning_sgd.LocalSGDStrategy())
+    handler = signal.getsignal(signal.SIGTERM)
+    try:
+        with pytest.raises(ConnectionError, match="no mail"):
+            run.fit(Model(), loader())
+    finally:  # Lightning has skipped its teardown
+        signal.signal(signal.SIGTERM, handler)
+    assert stored(tmp_path)["run"]["error"] == "ValueError"
+    assert list(map(codes, monitors)) == [["no_collapse"], ["run_too_short"]]
+    for owner in (run, run.strategy, run.fit_loop, run.profiler):
+        assert not [name for name in vars(owner) if callable(getattr(type(owner), name, None))]
+
+
+def test_a_test_that_fails_inside_a_hook_which_catches_that_is_no_failure(tmp_path):
+    def test(trainer, module):
+        module.test_step = raising(ValueError("theirs"))
+        with pytest.raises(ValueError, match="theirs"):
+            trainer.test(module, loader())
+
+    nested = LambdaCallback(on_fit_end=test)
+    logging_trainer(tmp_path, HardSampleMonitor(), nested, max_epochs=1).fit(Model(), loader())
+    assert stored(tmp_path)["run"]["status"] == "finished"
 
 
 def test_a_subclass_is_not_asked_for_a_message_that_may_communicate(tmp_path):

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import csv
 import json
+import os
 import warnings
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
+from types import MappingProxyType, SimpleNamespace
 
 import pytest
 import torch
@@ -17,8 +18,8 @@ from lightning.pytorch.loggers import CSVLogger, MLFlowLogger, TensorBoardLogger
 from support.training import Regression, batches, trainer
 from torch.utils.data import DataLoader, Dataset
 
-from lightning_sgd import HardSampleMonitor, RankMonitor
-from lightning_sgd._run import shared_scores
+from lightning_sgd import HardSampleMonitor, LocalSGDStrategy, RankMonitor
+from lightning_sgd._run import shared_scores, trackers
 from lightning_sgd.report.sources import find_runs
 
 sgd = partial(torch.optim.SGD, lr=0.05)
@@ -47,7 +48,13 @@ class Wandb(Quiet, WandbLogger):
         self.name, self.version, self.save_dir = "project", version, str(folder)
         self._prefix, self.images, self.files = prefix, {}, {}
         files = str(folder / "wandb" / f"offline-run-1-{version}" / "files")
-        self.experiment = SimpleNamespace(dir=files, disabled=disabled, summary={}, save=self._save)
+        self.experiment = SimpleNamespace(
+            dir=files, disabled=disabled, summary={}, save=self._save, finish=self._finish
+        )
+
+    def _finish(self, exit_code=None):
+        self.experiment.summary = MappingProxyType(self.experiment.summary)
+        self.files = MappingProxyType(self.files)
 
     def _save(self, path, base_path, policy):
         self.files[str(Path(path).relative_to(base_path))] = Path(path).read_bytes()
@@ -66,7 +73,12 @@ class MLflow(Quiet, MLFlowLogger):
     def __init__(self, folder, version="abc", store=None, is_local=False):
         self.name, self.version, self.save_dir = "1", version, str(folder) if is_local else None
         self.tags, self.files, self.keys, self.store = {}, {}, [], store
-        self.experiment = SimpleNamespace(set_tag=self._set_tag, log_artifact=self._log_artifact)
+        self.experiment = SimpleNamespace(
+            get_run=lambda run_id: SimpleNamespace(data=SimpleNamespace(tags=dict(self.tags))),
+            set_tag=self._set_tag,
+            delete_tag=lambda run_id, key: self.tags.pop(key),
+            log_artifact=self._log_artifact,
+        )
 
     def _set_tag(self, run_id, key, value):
         self.tags[key] = value
@@ -251,6 +263,75 @@ def test_failed_uploads_warn_once_and_leave_the_files(tmp_path):
     ]
     assert logger.tags["findings.status"] == "finished"
     assert (tmp_path / "1" / "abc" / "hard_samples.csv").is_file()
+
+
+@pytest.mark.parametrize("chosen", [None, "7"])
+def test_a_tracker_that_has_failed_slowly_gets_no_more_files(tmp_path, monkeypatch, chosen):
+    monkeypatch.setattr(trackers, "SLOW_SECONDS", 0)
+    monkeypatch.delenv(variable := "MLFLOW_HTTP_REQUEST_MAX_RETRIES", raising=False)
+    if chosen:
+        monkeypatch.setenv(variable, chosen)
+    retries = []
+
+    def refuse(*_):
+        retries.append(os.environ[variable])
+        raise ConnectionError("no network")
+
+    slow, other = MLflow(tmp_path), Wandb(tmp_path)
+    slow.experiment.log_artifact = refuse
+    with pytest.warns(UserWarning, match="further files stay in the run's folder.*no network"):
+        fit(tmp_path, [slow, other], rank(), HardSampleMonitor())
+    assert (retries, os.environ.get(variable)) == ([chosen or "3"], chosen)
+    assert slow.tags["findings.status"] == "finished"
+    assert {"hard_samples.csv", "rank_heat_map.png"} <= other.files.keys()
+
+
+@pytest.mark.parametrize(("kind", "prefix"), [(Wandb, "findings/"), (MLflow, "findings.")])
+@pytest.mark.parametrize("hook", ["on_fit_start", "on_train_batch_start"])
+def test_a_new_fit_removes_the_findings_of_an_earlier_one(tmp_path, kind, prefix, hook):
+    logger = kind(tmp_path)
+    shown = logger.tags if kind is MLflow else logger.experiment.summary
+    shown[f"{prefix}reviewer"] = "me"
+    fit(tmp_path, logger, rank(), HardSampleMonitor())
+    assert f"{prefix}RankMonitor" in shown
+    with pytest.raises(ZeroDivisionError):
+        fit(tmp_path, logger, HardSampleMonitor(), LambdaCallback(**{hook: lambda *_: 1 / 0}))
+    expected = {"reviewer": "me", "status": "failed", "num_warnings": "0"}
+    assert {key.removeprefix(prefix): str(value) for key, value in shown.items()} == expected
+
+
+@pytest.mark.parametrize("hook", ["on_train_end", "on_fit_end"])
+def test_a_module_that_finishes_its_run_of_weights_and_biases_leaves_all_findings(tmp_path, hook):
+    logger, module = Wandb(tmp_path), Regression(sgd)
+    setattr(module, hook, lambda: logger.experiment.finish(exit_code=0))
+    settings = {"strategy": LocalSGDStrategy(), "log_every_n_steps": 1}
+    trainer(tmp_path, logger=logger, callbacks=[rank()], **settings).fit(module, batches())
+    summary = logger.experiment.summary
+    assert isinstance(summary, MappingProxyType), "the run is finished"
+    assert summary["findings/status"] == "finished"
+    assert {"findings/RankMonitor", "findings/LocalSGDStrategy"} <= summary.keys()
+    uploaded = json.loads(logger.files["findings.json"])
+    stored = json.loads((tmp_path / "project/abc/findings.json").read_text())
+    assert uploaded["findings"] == stored["findings"]
+
+
+def test_weights_and_biases_gets_a_failure_before_a_callback_finishes_it(tmp_path):
+    logger = Wandb(tmp_path)
+    failing = LambdaCallback(
+        on_train_epoch_end=lambda *_: 1 / 0, on_exception=lambda *_: logger.experiment.finish()
+    )
+    with pytest.raises(ZeroDivisionError):
+        fit(tmp_path, logger, failing, rank())
+    assert logger.experiment.summary["findings/status"] == "failed"
+    assert "findings/RankMonitor" in logger.experiment.summary
+
+
+def test_weights_and_biases_is_not_told_of_an_end_before_the_findings(tmp_path):
+    logger = Wandb(tmp_path)
+    early = LambdaCallback(on_train_end=lambda *_: logger.experiment.finish())
+    with pytest.warns(UserWarning, match="did not take all results"):
+        fit(tmp_path, logger, early, rank())
+    assert logger.experiment.summary["findings/status"] == "running"
 
 
 def test_a_figure_that_cannot_be_saved_is_uploaded_in_both_formats(tmp_path):

@@ -1,4 +1,4 @@
-"""Train twice under each real tracker, once to the end and once into a NaN, and read back what it has stored.
+"""Train under each real tracker, to the end, into a NaN and in its hard cases, and read back what it has stored.
 
 ``make trackers`` installs the libraries and runs this. Nothing leaves the machine.
 """
@@ -8,9 +8,13 @@ from __future__ import annotations
 import json
 import math
 import os
+import threading
+import time
 import warnings
-from collections.abc import Callable
-from contextlib import nullcontext, redirect_stdout, suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, redirect_stdout, suppress
+from functools import partial
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from io import StringIO
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -27,9 +31,12 @@ os.environ.update(
 )
 
 import torch
+import wandb
 from lightning.pytorch import LightningModule, Trainer
+from lightning.pytorch.callbacks import LambdaCallback
 from lightning.pytorch.loggers import Logger, MLFlowLogger, TensorBoardLogger, WandbLogger
 from torch import Tensor, nn
+from torch.multiprocessing.spawn import ProcessRaisedException
 from torch.utils.data import DataLoader, TensorDataset
 
 from benchmarks._shared import argument_parser, markdown, publish, silence
@@ -73,19 +80,27 @@ class Stored(NamedTuple):
 
 def in_wandb(logger: WandbLogger) -> Stored:
     """Finish the run, and decode the records that ``wandb sync`` would send."""
+    run = logger.experiment
+    folder = Path(run.dir).parent
+    run.finish()
+    return in_wandb_folder(folder)
+
+
+def in_wandb_folder(folder: Path) -> Stored:
+    """Decode the records of a run that has ended. A file counts only if it is in the run's folder."""
     from wandb.proto.wandb_internal_pb2 import Record
 
-    run = logger.experiment
-    (file,) = Path(run.dir).parent.glob("*.wandb")
-    run.finish()
+    (file,) = folder.glob("*.wandb")
     summary: dict[str, str] = {}
     metrics: set[str] = set()
     files: set[str] = set()
     with file.open("rb") as opened:
         for record in map(Record.FromString, records(opened)):
             summary |= {x.key or x.nested_key[0]: x.value_json for x in record.summary.update}
+            for removed in record.summary.remove:
+                summary.pop(removed.key or removed.nested_key[0])
             metrics |= {x.key or x.nested_key[0] for x in record.history.item}
-            files |= {x.path for x in record.files.files}
+            files |= {x.path for x in record.files.files if (folder / "files" / x.path).is_file()}
     return Stored(" ".join(summary.values()), metrics, files | metrics)
 
 
@@ -132,25 +147,35 @@ TRACKERS = {
 }
 
 
-def train(logger: Logger, fails: bool) -> Trainer:
-    """Train with two monitors; a warning of ours is an error."""
+def train(
+    logger: Logger,
+    fails: bool,
+    module: Model | None = None,
+    *,
+    warns: bool = False,
+    **settings: Any,
+) -> Trainer:
+    """Train, by default with two monitors; a warning of ours is an error, unless it ``warns``."""
     torch.manual_seed(0)
     images = torch.randn(256, 1, 8, 8)
     labels = images.flatten(1)[:, :10].argmax(1)
     if fails:
         images[POISONED] = math.nan
+    monitors = [RankMonitor(log_layers=True, max_overhead=None), HardSampleMonitor()]
     trainer = Trainer(
         accelerator="cpu",
         max_epochs=4,
         log_every_n_steps=1,
         logger=logger,
-        callbacks=[RankMonitor(log_layers=True, max_overhead=None), HardSampleMonitor()],
         enable_progress_bar=False,
         enable_model_summary=False,
+        **{"callbacks": monitors} | settings,
     )
     with warnings.catch_warnings(), suppress(FloatingPointError) if fails else nullcontext():
-        warnings.filterwarnings("error", ".*(did not take|failed to log|cannot be written)")
-        trainer.fit(Model(), DataLoader(TensorDataset(images, labels), 16))
+        warnings.filterwarnings(
+            "ignore" if warns else "error", ".*(did not take|failed to log|cannot be written)"
+        )
+        trainer.fit(module or Model(), DataLoader(TensorDataset(images, labels), 16))
     return trainer
 
 
@@ -187,21 +212,123 @@ def check(tracker: Tracker) -> tuple[int, int]:
     return len(logged.keys() & stored.metrics), len(logged)
 
 
+class FinishingModel(Model):
+    """Ends the run of W&B itself."""
+
+    def on_train_end(self) -> None:
+        """Finish it, before the strategy's closing message."""
+        wandb.finish()
+
+
+def check_wandb(
+    strategy: str, module: type[Model] = Model, *, fails: bool = False, is_started: bool = False
+) -> str:
+    """Check that an offline run on two ranks has its metrics, findings and files."""
+    logger = WandbLogger(offline=True, save_dir="." if is_started else "logs")
+    if is_started:
+        _ = logger.experiment
+    if fails:
+        failing = LambdaCallback(on_train_epoch_end=lambda *_: 1 / 0)
+        with suppress(ProcessRaisedException):
+            train(logger, False, strategy=strategy, devices=1, callbacks=[RankMonitor(), failing])
+    else:
+        train(logger, False, module(), strategy=strategy, devices=2)
+    if is_started:
+        logger.log_metrics({"afterwards": 1.0})
+    wandb.finish()
+    wandb.teardown()
+    (folder,) = Path().rglob("offline-run-*")
+    stored = in_wandb_folder(folder)
+    assert "loss" in stored.metrics
+    assert ("afterwards" in stored.metrics) == is_started
+    assert ("failed" if fails else "finished") in stored.text, stored.text
+    assert ("traffic" in stored.text) == strategy.startswith("local_sgd"), stored.text
+    assert fails or stored.files >= FILES, FILES - stored.files
+    return "metrics, findings and files"
+
+
+def check_second_attempt(tracker: Tracker) -> str:
+    """Check that a fit which fails at once leaves no finding of the one before it in the same run."""
+    logger = tracker.make()
+    train(logger, fails=True)
+    failing = LambdaCallback(on_train_start=lambda *_: 1 / 0)
+    with suppress(ZeroDivisionError):
+        train(logger, False, callbacks=[HardSampleMonitor(), failing])
+    text = tracker.read(logger).text
+    assert "failed" in text
+    assert "[warning" not in text, text
+    return "no earlier finding"
+
+
+def check_failing_store() -> str:
+    """Check that MLflow is sent one file if a local server answers every upload with an error."""
+    paths: list[str] = []
+
+    class Failing(BaseHTTPRequestHandler):
+        def do_PUT(self) -> None:
+            self.rfile.read(int(self.headers["Content-Length"]))
+            paths.append(self.path)
+            self.send_error(500)
+
+        def log_message(self, *_: Any) -> None:
+            pass
+
+    with HTTPServer(("127.0.0.1", 0), Failing) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        store = f"http://127.0.0.1:{server.server_port}/api/2.0/mlflow-artifacts/artifacts"
+        logger = MLFlowLogger(tracking_uri="sqlite:///mlflow.db", artifact_location=store)
+        _ = logger.experiment
+        begin = time.perf_counter()
+        train(logger, False, warns=True)
+        seconds = time.perf_counter() - begin
+        server.shutdown()
+    assert len(set(paths)) == 1, paths
+    assert logger.experiment.get_run(logger.run_id).data.tags["findings.status"] == "finished"
+    return f"{len(paths)} requests for one file, in a fit of {seconds:.0f} s"
+
+
+HARD_CASES: dict[str, Callable[[], str]] = {
+    "W&B, `local_sgd_fork`": partial(check_wandb, "local_sgd_fork"),
+    "W&B, `ddp_fork`": partial(check_wandb, "ddp_fork"),
+    "W&B, a run from before the fork": partial(check_wandb, "ddp_fork", is_started=True),
+    "W&B, a forked rank that fails": partial(check_wandb, "ddp_fork", fails=True),
+    "W&B, `wandb.finish()` in `on_train_end`": partial(
+        check_wandb, "local_sgd_fork", FinishingModel
+    ),
+    "W&B, a second attempt": partial(check_second_attempt, TRACKERS["W&B, offline"]),
+    "MLflow, a second attempt": partial(check_second_attempt, TRACKERS["MLflow, files"]),
+    "MLflow, a failing artifact store": check_failing_store,
+}
+
+
+@contextmanager
+def in_new_folder() -> Iterator[None]:
+    """Work in a temporary folder."""
+    start = Path.cwd()
+    with TemporaryDirectory(ignore_cleanup_errors=True) as folder:
+        os.chdir(folder)
+        try:
+            yield
+        finally:
+            wandb.teardown()  # its service keeps the working directory
+            os.chdir(start)
+
+
 def main() -> None:
     """Check each tracker in a folder of its own; a failed check raises."""
     argument_parser(__doc__).parse_args()
     silence()
+    cases = [("Case", "Result")]
+    for name, check_case in HARD_CASES.items():
+        with in_new_folder():
+            cases.append((name, check_case()))
     rows = [("Tracker", "Metrics stored", "Of them renamed")]
-    start = Path.cwd()
     for name, tracker in TRACKERS.items():
-        with TemporaryDirectory(ignore_cleanup_errors=True) as folder:
-            os.chdir(folder)
-            try:
-                num_unchanged, num_logged = check(tracker)
-            finally:
-                os.chdir(start)
+        with in_new_folder():
+            num_unchanged, num_logged = check(tracker)
         rows.append((name, f"all {num_logged}", str(num_logged - num_unchanged)))
-    publish(None, markdown(rows), "Under each, both runs have kept their own findings.")
+    note = "Under each, both runs have kept their own findings."
+    publish(None, markdown(rows), note, markdown(cases))
 
 
 if __name__ == "__main__":

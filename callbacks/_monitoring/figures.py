@@ -116,9 +116,9 @@ def publish(
         run.record_figure(key, run.folder(folder).save(f"{stem}.svg", svg))
     if not shows_samples:
         picture = Picture(figure, png, None if is_remote(folder) else path)
-        run.upload_file(f"{stem}.png", png)
-        run.upload_file(f"{stem}.svg", svg)
-        run.upload(lambda tracker: tracker.add_picture(key, picture))
+        run.uploads.send_file(f"{stem}.png", png)
+        run.uploads.send_file(f"{stem}.svg", svg)
+        run.uploads.send(lambda tracker: tracker.add_picture(key, picture))
     return path
 
 

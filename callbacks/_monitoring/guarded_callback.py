@@ -14,6 +14,7 @@ from lightning_sgd._run.finding import Finding
 from lightning_sgd._run.observer import observe
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.reporter import Reporter, ResultStore, report_findings
+from lightning_sgd._run.run import Run
 from lightning_sgd.callbacks._monitoring._guard import Guard
 
 
@@ -65,7 +66,7 @@ def _guarded_hook(name: str, hook: Callable[..., None]) -> Callable[..., None]:
         # A subclass may have replaced `setup`.
         if name == "setup" or (name == "on_fit_start" and not self._guard.is_set_up):
             self._guard, self._has_cleaned_up = Guard(self, trainer), False
-        elif name == "on_train_start":
+        elif name == "on_train_start" and not Run.of(trainer).has_no_steps:
             preflight(trainer, self)  # all ranks take part, also one whose monitor has stopped
         bound = partial(hook, self, trainer, *args, **kwargs)
         self._guard.call_hook(name, trainer.global_step, bound)

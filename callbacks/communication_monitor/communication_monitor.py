@@ -393,7 +393,7 @@ class CommunicationMonitor(Monitor):
         name = f"communication{self._instance(trainer).suffix}.md"
         with run.reporting(f"{name} cannot be written to {folder}"):
             table = f"{self.table()}\n".encode()
-            run.upload_file(name, table)
+            run.uploads.send_file(name, table)
             said = f" Table: {run.folder(folder).save(name, table)}"
         return said  # noqa: RET504  # the block before may end early
 

@@ -73,7 +73,7 @@ def publish(trainer: Trainer, table: SampleTable, save_figure: bool, suffix: str
                 torch.save(_columns(table, origins), file)
             scores = path_of(folder, f"{stem}.csv")
             said = f" All scores: {scores}"
-            run.upload(partial(send_scores, scores, stem))
+            run.uploads.send(partial(send_scores, scores, stem))
         with run.reporting("The hardest samples cannot be shown"):
             samples = _hardest(trainer, table, origins, first)
             rows = [[_index(x), f"{x.score:.3g}", x.label, x.prediction, x.text] for x in samples]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import threading
 import traceback
@@ -25,7 +24,6 @@ from lightning.pytorch.strategies.launchers import (
 )
 from lightning.pytorch.trainer.call import _interrupt
 from lightning.pytorch.trainer.states import TrainerFn
-from lightning.pytorch.utilities import rank_zero_only
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 from torch.multiprocessing.spawn import ProcessExitedException
 
@@ -59,7 +57,6 @@ class ProgressLauncher(_MultiProcessingLauncher):
 
     failure: BaseException | None = None
     _handler: Any = None  # of SIGTERM, before the launch
-    _wandb_dir: str | None = None
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         # An override of a method that Lightning has renamed would silently never run.
@@ -73,7 +70,6 @@ class ProgressLauncher(_MultiProcessingLauncher):
     ) -> Any:
         """Run a function in the ranks; if SIGTERM stops them, exit as they do."""
         self.failure, self.procs = None, []
-        self._wandb_dir = None if trainer is None else _start_wandb(trainer)
         is_main = threading.current_thread() is threading.main_thread()
         is_fit = trainer is not None and trainer.state.fn == TrainerFn.FITTING
         if is_main and is_fit and signal.getsignal(signal.SIGTERM) is not None:  # else one of C
@@ -110,10 +106,6 @@ class ProgressLauncher(_MultiProcessingLauncher):
 
     def _wrapping_function(self, *args: Any, **kwargs: Any) -> None:
         self._restore_handler()  # a fork inherits it
-        if (
-            self._wandb_dir is not None
-        ):  # else a rank saves the run's files in the working directory
-            os.environ["WANDB_DIR"] = self._wandb_dir
         # Pickled CPU tensors arrive in shared memory, so all ranks would update the same weights.
         # Lightning copies them only for "spawn", and only if the accelerator is of its own package.
         on_cpu = is_instance(self._strategy.accelerator, CPUAccelerator)
@@ -152,16 +144,6 @@ class ProgressLauncher(_MultiProcessingLauncher):
             each.load_state_dict(state)
 
 
-@rank_zero_only
-def _start_wandb(trainer: Trainer) -> str | None:
-    """Start the run of W&B here, as Lightning does only for "spawn", and return the folder that it was given.
-
-    Otherwise each launch would have a run of its own, which a forked rank leaves without completing it.
-    """
-    runs = [each.experiment for each in trainer.loggers if is_instance(each, WandbLogger)]
-    return runs[0].settings.root_dir if runs else None
-
-
 def _run_until_signal(
     trainer: Trainer, run: Callable[..., Any], /, *args: Any, **kwargs: Any
 ) -> Any:
@@ -193,10 +175,19 @@ def calls_exception_hooks(trainer: Trainer, error: BaseException) -> bool:
     return not is_instance(launcher, _MultiProcessingLauncher)
 
 
-def call_at_exit_of_rank(trainer: Trainer, function: Callable[[], object]) -> None:
-    """Call a function when this process exits, if it is a forked or spawned rank. A fork skips ``atexit``."""
-    if is_instance(trainer.strategy.launcher, _MultiProcessingLauncher):
-        Finalize(None, function, exitpriority=0)
+def complete_wandb_at_exit(trainer: Trainer) -> None:
+    """Let a forked rank complete the W&B run that it has started. W&B relies on ``atexit``, which a fork skips."""
+    if trainer.is_global_zero and is_instance(trainer.strategy.launcher, _MultiProcessingLauncher):
+        loggers = [each for each in trainer.loggers if is_instance(each, WandbLogger)]
+        # Reading the run gives this process its own connection, so a run of the main process stays open.
+        if any(not each.experiment.disabled for each in loggers):
+            Finalize(None, _complete_wandb, args=(trainer,), exitpriority=0)
+
+
+def _complete_wandb(trainer: Trainer) -> None:
+    import wandb
+
+    wandb.teardown(exit_code=0 if trainer.state.finished else 1)
 
 
 def outlive_children(strategy: Strategy) -> None:

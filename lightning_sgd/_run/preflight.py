@@ -26,7 +26,6 @@ from lightning_sgd._run.protocols import (
     LooksAtIntervals,
     PlansSteps,
 )
-from lightning_sgd._run.run import Run
 from lightning_sgd._tensors.distributed import gather_within
 
 if TYPE_CHECKING:
@@ -71,8 +70,7 @@ def preflight(trainer: Trainer, plugin: object) -> None:
         RuntimeError: If a rank does not arrive here.
     """
     plugins = (*trainer.callbacks, trainer.strategy)  # type: ignore[attr-defined]  # set by a connector
-    is_first = plugin is next((each for each in plugins if _is_ours(each)), None)
-    if is_first and not Run.of(trainer).has_no_steps:
+    if plugin is next((each for each in plugins if _is_ours(each)), None):
         shown = [str(each) for each in examine_run(trainer) if each.level != "ok" or is_verbose()]
         if not is_verbose():
             shown = [fill(line, WIDTH, subsequent_indent=" " * 11) for line in shown]

@@ -57,6 +57,11 @@ class ResultStore:
         self._findings = by_severity(findings)
         _replace(trainer, self._sent_findings, {"findings": list(map(asdict, self._findings))})
 
+    def clear(self, trainer: Trainer) -> None:
+        """Begin a ``fit`` without findings. The state stays, since an average outlasts a ``fit`` that fails."""
+        self.state.is_lost = False
+        self.write(trainer, ())
+
     def leave_state(self, trainer: Trainer, state: dict[str, Any]) -> None:
         """Replace the state that the main process of this node has yet to take."""
         _replace(trainer, self.state, state)
@@ -106,7 +111,7 @@ class Reporter:
         Run.of(trainer)  # watches the fit from here on
         is_continued = trainer.global_step > 0 and trainer.ckpt_path is None
         self._continued_findings = self._result_store.read() if is_continued else ()
-        self._result_store.write(trainer, ())
+        self._result_store.clear(trainer)
         self._own_keys = None
         self._is_running = False
         self._early_warnings = ()
@@ -204,9 +209,11 @@ class Reporter:
 
     def _add_findings_so_far(self, trainer: Trainer, record: Record) -> None:
         """Enter what the closing message would say now, on rank 0."""
-        findings = self._findings_so_far(trainer)
-        advice = _with_other_codes(self._lasting_findings(), findings)
-        record.set_findings(self._instance(trainer), [*findings, *advice])
+        instance = self._instance(trainer)
+        with Run.of(trainer).reporting(f"{instance.name} has no findings for the trackers"):
+            findings = self._findings_so_far(trainer)
+            advice = _with_other_codes(self._lasting_findings(), findings)
+            record.set_findings(instance, [*findings, *advice])
 
     def _instance(self, trainer: Trainer) -> Instance:
         """Return the names under which its results are stored."""

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from copy import deepcopy
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 from weakref import WeakValueDictionary
@@ -27,13 +26,14 @@ from lightning_sgd._run._message import (
     is_verbose,
     start_line,
 )
-from lightning_sgd._run.earlier_results import EarlierResults, send_earlier_results
+from lightning_sgd._run.earlier_results import EarlierResults
 from lightning_sgd._run.failure import Deadline, print_on_any_rank, sigterm_postponed
 from lightning_sgd._run.finding import Finding, capitalized, full_text, sentences
 from lightning_sgd._run.folders import findings_folders, is_remote
 from lightning_sgd._run.rank_findings import leave_findings, left_findings
 from lightning_sgd._run.record import Record, Status
-from lightning_sgd._run.trackers import Tracker, tracker_of
+from lightning_sgd._run.trackers import Tracker
+from lightning_sgd._run.uploads import Uploads
 from lightning_sgd._system.run_files import FINDINGS
 from lightning_sgd._tensors.distributed import gather_texts
 
@@ -67,22 +67,22 @@ class Run:
         has_no_steps: Whether it resumes a run that had finished. Metrics and files are then left as they are.
         observer: That of the steps, if a plug-in has started one.
         patches: Are removed when training ends.
+        uploads: To be used on rank 0.
     """
 
     def __init__(self, trainer: Trainer) -> None:
         self.has_no_steps = False
         self.observer: StepObserver | None = None
         self.patches = Patches()
+        self.uploads = Uploads(trainer, self.reporting)
         self._trainer = trainer
         self._watcher = FitWatcher(trainer, self)
         self._record = Record()
         self._folders: dict[str, EarlierResults] = {}
-        self._trackers: dict[int, Tracker] = {}  # by `id` of the logger
         self._rank_folder: Path | None = None
         self._findings_of_rank: dict[str, Sequence[Finding]] = {}
         self._reported_failures: set[str] = set()
         self._saved_warnings: dict[str, Any] = {}
-        self._has_uploaded = False
         self._deadline: Deadline | None = None
 
     @classmethod
@@ -134,6 +134,7 @@ class Run:
         lines = [start_line(instance.name, message, is_custom=is_custom)]
         for finding in advice:
             lines += advice_lines(finding)
+        self._record.plugins[instance.name] = {}  # the trial of a finder may have ended before
         self._record.set_findings(instance, [*advice, *warnings])
         text = sentences(str(message), capitalized(full_text(advice)))
         self._announce(instance.name, "start", text, lines)
@@ -210,7 +211,7 @@ class Run:
         """Return what they have left for a plug-in so far."""
         return [] if self._rank_folder is None else left_findings(self._rank_folder, name)
 
-    # The folder and the trackers, on rank 0.
+    # Storing, on rank 0.
 
     def folder(self, path: str) -> EarlierResults:
         """Return a folder for the files of this run."""
@@ -220,16 +221,6 @@ class Run:
     def moved_results(self) -> list[EarlierResults]:
         """Return the folders in which this run has moved an earlier one."""
         return [each for each in self._folders.values() if each.target]
-
-    def upload(self, send: Callable[[Tracker], None]) -> None:
-        """Send files to each tracker that has not failed slowly."""
-        for tracker in self._open_trackers():
-            if not tracker.is_slow:
-                self._send(tracker, send)
-
-    def upload_file(self, name: str, content: bytes) -> None:
-        """Store a file with the run of each tracker."""
-        self.upload(lambda tracker: tracker.add_file(name, content))
 
     @contextmanager
     def reporting(self, failure: str) -> Iterator[None]:
@@ -264,7 +255,7 @@ class Run:
     def _store(self, *, uploads: bool = False) -> None:
         """Write the record. The first one also goes to the trackers, where it replaces that of an earlier run."""
         self._write()
-        if (uploads or not self._has_uploaded) and not self.has_failed:  # else `close` uploads
+        if (uploads or not self.uploads.has_begun) and not self.has_failed:  # else `close` uploads
             self._upload_record()
 
     def _write(self) -> None:
@@ -272,69 +263,37 @@ class Run:
             return
         if "started" not in self._record.run:
             self._record.begin(self._trainer)
-            self.upload(self._note_tracker)
+            self._record.trackers = self.uploads.run_names()
         for folder in self._record_folders():
             with self.reporting(f"{FINDINGS} cannot be written to {folder}"):
                 self.folder(folder).save(FINDINGS, self._record.encode())
 
-    def _note_tracker(self, tracker: Tracker) -> None:
-        if tracker.run_name:
-            self._record.trackers.append(tracker.run_name)
-
     def _upload_record(self) -> None:
         if not self._has_record:
             return
-        if not self._has_uploaded:
-            self._has_uploaded = True
-            self.upload(self._watch_tracker)
-            for earlier in self.moved_results():
-                self.upload(partial(send_earlier_results, earlier.target))
-        for tracker in self._open_trackers():
-            self._send_record(tracker, self._record)
-
-    def _send_record(self, tracker: Tracker, record: Record) -> None:
-        # The summary is tried in any case: it has the status, and files often go to another server.
-        self._send(tracker, lambda each: each.add_summary(record.summary()))
-        if not tracker.is_slow:
-            self._send(tracker, lambda each: each.add_file(FINDINGS, record.encode()))
-
-    def _send(self, tracker: Tracker, send: Callable[[Tracker], None]) -> None:
-        with self.reporting(f"{type(tracker.logger).__name__} did not take all results"):
-            tracker.send(send)
-
-    def _open_trackers(self) -> list[Tracker]:
-        trackers = []
-        for logger in self._trainer.loggers:  # a Tuner replaces them for its trials
-            if id(logger) not in self._trackers:
-                self._trackers[id(logger)] = tracker_of(logger, self._trainer)
-            trackers.append(self._trackers[id(logger)])
-        return [each for each in trackers if not each.is_closed]
-
-    def _watch_tracker(self, tracker: Tracker) -> None:
-        tracker.watch_end(self.patches, partial(self._before_tracker_ends, tracker))
+        if not self.uploads.has_begun:
+            earlier = [each.target for each in self.moved_results()]
+            self.uploads.begin(earlier, self.patches, self._before_tracker_ends)
+        self.uploads.send_record(self._record)
 
     def _before_tracker_ends(self, tracker: Tracker) -> None:
         """Send the last record now, if the user ends the tracker's run in one of the last hooks."""
         trainer = self._trainer
-        if tracker.is_closed:
-            return
+        callbacks = [each for each in self._plugins() if not isinstance(each, TrainerDDPStrategy)]
+        is_last_hook = self._watcher.is_in("on_train_end")
         if self.has_failed:
             self._report_failure()
-            tracker.is_closed = True
-            return
-        record = deepcopy(self._record)
-        is_complete = self._watcher.is_in("on_train_end")
-        for plugin in self._plugins():
-            if plugin._is_running and isinstance(
-                plugin, TrainerDDPStrategy
-            ):  # its hook follows the module's
-                plugin._add_findings_so_far(trainer, record)
-            elif plugin._is_running:
-                is_complete = False
-        if is_complete:
+        elif is_last_hook and not any(each._is_running for each in callbacks):
+            record = deepcopy(self._record)
+            if isinstance(
+                trainer.strategy, _Plugin
+            ):  # its closing message follows the module's hook
+                trainer.strategy._add_findings_so_far(trainer, record)
             record.end(trainer.global_step)
-        self._send_record(tracker, record)
-        tracker.is_closed = is_complete
+            self.uploads.send_record_to(tracker, record)
+        else:
+            return  # findings are still to come, and their upload warns
+        tracker.is_closed = True
 
     # The course of the fit, as its watcher tells it.
 
@@ -354,9 +313,8 @@ class Run:
         """Mark the run as failed before any hook can block or raise. Uploads would delay the checkpoints."""
         if not self.has_failed:
             self._record.end(self._trainer.global_step, error)
-            with suppress(
-                Exception
-            ):  # nothing may replace the error, also no warning that a filter raises
+            # Nothing may replace the error, not even a warning that a filter raises.
+            with suppress(Exception):
                 self._write()
 
     def close(self) -> None:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 import numpy as np
 from lightning.pytorch.loggers import Logger, MLFlowLogger, TensorBoardLogger, WandbLogger
 
-from lightning_sgd._lightning.launchers import call_at_exit_of_rank
+from lightning_sgd._lightning.launchers import complete_wandb_at_exit
 from lightning_sgd._lightning.modules import prefixed_key
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._run.finding import SEVERITIES
@@ -142,14 +142,17 @@ class Wandb(Tracker):
     def watch_end(self, patches: Patches, before_end: Callable[[], None]) -> None:
         run = self.logger.experiment
         if not run.disabled:
-            patches.replace(run, "finish", partial(_call_in_turn, before_end, run.finish))
-            call_at_exit_of_rank(self.trainer, self._flush)
+            patches.replace(run, "finish", partial(self._finish, before_end, run.finish))
+            complete_wandb_at_exit(self.trainer)
 
-    def _flush(self) -> None:
-        """Complete a run that this process has started. One of the main process stays open."""
-        import wandb
-
-        wandb.teardown(exit_code=0 if self.trainer.state.finished else 1)
+    def _finish(
+        self, before_end: Callable[[], None], finish: Callable[..., None], *args: Any, **kwargs: Any
+    ) -> None:
+        try:
+            if not self.is_closed:
+                before_end()
+        finally:
+            finish(*args, **kwargs)
 
     def add_summary(self, summary: Summary) -> None:
         prefix = prefixed_key(self.logger, "findings/")
@@ -211,13 +214,6 @@ def _outdated(shown: Mapping[str, Any], current: Mapping[str, Any], prefix: str)
     verdicts = tuple(f"[{severity}, " for severity in SEVERITIES)
     others = (key for key in shown if key.startswith(prefix) and key not in current)
     return [key for key in others if str(shown[key]).startswith(verdicts)]
-
-
-def _call_in_turn(
-    first: Callable[[], None], second: Callable[..., Any], *args: Any, **kwargs: Any
-) -> Any:
-    first()
-    return second(*args, **kwargs)
 
 
 @contextmanager

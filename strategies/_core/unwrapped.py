@@ -18,7 +18,11 @@ from torch.optim import Optimizer
 from lightning_sgd._inputs.validation import Words, expect, expect_one_of, expect_switch
 from lightning_sgd._lightning.bases import TrainerDDPStrategy
 from lightning_sgd._lightning.checkpoints import CheckpointPath
-from lightning_sgd._lightning.launchers import ProgressLauncher, connect_ranks
+from lightning_sgd._lightning.launchers import (
+    ProgressLauncher,
+    complete_wandb_at_exit,
+    connect_ranks,
+)
 from lightning_sgd._lightning.model_parallel import materialize
 from lightning_sgd._lightning.modules import attached_trainer
 from lightning_sgd._lightning.plugins import keep_batchnorm
@@ -253,6 +257,7 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         if takes_shards and has_shards(module):
             replica_layout.refuse_other_shards(module, self._layout.mesh, type(self).__name__)
         if trainer.state.fn != TrainerFn.FITTING:
+            complete_wandb_at_exit(trainer)
             self._setup_evaluation(trainer)
             return
         self._clear_findings(trainer)

@@ -6,7 +6,7 @@ import functools
 import gc
 import pickle
 import tempfile
-import threading
+import traceback
 import warnings
 import weakref
 from contextlib import contextmanager
@@ -21,7 +21,7 @@ from lightning.pytorch import Callback
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from lightning_sgd._run.failure import THREAD_NAME
+from lightning_sgd._run.run import Run
 from support.callback_checks import SHORT, plain
 from support.callback_training import Classifier, Training
 from support.waiting import HANG_SECONDS
@@ -106,7 +106,8 @@ def check_failure_outside_on_one_of_two_ranks(subject, folder, timeout=HANG_SECO
 def _noting_collectives_of_findings(file):
     def noting(name, collective):
         def call(*args, **kwargs):
-            if threading.current_thread().name == THREAD_NAME:
+            callers = (frame.f_code for frame, _ in traceback.walk_stack(None))
+            if Run._report_failure.__code__ in callers:
                 file.write_text(name)
             return collective(*args, **kwargs)
 
