@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import sys
 from collections import OrderedDict
 from contextlib import nullcontext
@@ -200,7 +201,8 @@ def test_the_name_of_a_layer_cannot_control_the_terminal(tmp_path, caplog, reque
 
 
 def test_neither_can_a_name_in_a_warning_or_an_error():
-    with pytest.warns(UserWarning, match=r"^a\[2J\nnext$"):
+    escaped = re.escape(r"a\x1b[2J\x07\u202e")
+    with pytest.warns(UserWarning, match=rf"^{escaped}\nnext$"):
         warn_no_effect(f"{NAME}\nnext")
-    with pytest.raises(ValueError, match=r"Try a\[2J\.$"):
+    with pytest.raises(ValueError, match=rf"Try {escaped}\.$"):
         expect(False, "include", "a layer", "b", f"Try {NAME}.")

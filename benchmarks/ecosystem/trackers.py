@@ -131,15 +131,22 @@ class Tracker(NamedTuple):
     has_curves: bool = True
 
 
+def local_database() -> str:
+    """Return the URI of one in the working directory. MLflow keeps its stores by URI, so that must be absolute."""
+    return f"sqlite:///{Path('mlflow.db').absolute()}"
+
+
 IMAGES = {"rank/heat_map"}
 FILES = {"findings.json", "hard_samples.csv", "rank_heat_map.png"}
 SAMPLES = {"hard_samples/hardest", "hard_samples.png", "hard_samples.svg", "hard_samples.json"}
 """Training data, which no tracker may have."""
 TRACKERS = {
     "W&B, offline": Tracker(lambda: WandbLogger(offline=True), in_wandb, FILES | IMAGES),
-    "MLflow, files": Tracker(MLFlowLogger, in_mlflow, FILES),
+    "MLflow, files": Tracker(
+        lambda: MLFlowLogger(save_dir=str(Path("mlruns").absolute())), in_mlflow, FILES
+    ),
     "MLflow, SQLite": Tracker(
-        lambda: MLFlowLogger(tracking_uri="sqlite:///mlflow.db"), in_mlflow, FILES, has_curves=False
+        lambda: MLFlowLogger(tracking_uri=local_database()), in_mlflow, FILES, has_curves=False
     ),
     "TensorBoard": Tracker(
         lambda: TensorBoardLogger("."), in_tensorboard, {"hard_samples.csv", *IMAGES}
@@ -276,7 +283,7 @@ def check_failing_store() -> str:
     with HTTPServer(("127.0.0.1", 0), Failing) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         store = f"http://127.0.0.1:{server.server_port}/api/2.0/mlflow-artifacts/artifacts"
-        logger = MLFlowLogger(tracking_uri="sqlite:///mlflow.db", artifact_location=store)
+        logger = MLFlowLogger(tracking_uri=local_database(), artifact_location=store)
         _ = logger.experiment
         begin = time.perf_counter()
         train(logger, False, warns=True)

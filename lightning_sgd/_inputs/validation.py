@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin
 import numpy as np
 
 from lightning_sgd._inputs._errors import deliberate
-from lightning_sgd._system.terminal import printable_lines
 
 if TYPE_CHECKING:
     from types import FrameType
@@ -85,7 +84,7 @@ def expect(condition: bool, argument: str, expected: str, got: object, remedy: s
     """
     if not condition:
         message = f"Expected `{argument}` to be {expected}, got {got!r}. {remedy}"
-        raise deliberate(ValueError(printable_lines(message)))
+        raise deliberate(ValueError(_escaped(message)))
 
 
 def expect_one_of(
@@ -212,7 +211,7 @@ def warn_at_user_line(message: str, category: type[Warning] = UserWarning) -> No
     """
     frame = _user_frame()
     warnings.warn_explicit(
-        printable_lines(message),
+        _escaped(message),
         category,
         filename=frame.f_code.co_filename,
         lineno=frame.f_lineno,
@@ -221,6 +220,11 @@ def warn_at_user_line(message: str, category: type[Warning] = UserWarning) -> No
         # Python keeps here what it has shown already, so that "once per line" means the user's line.
         registry=frame.f_globals.setdefault("__warningregistry__", {}),
     )
+
+
+def _escaped(message: str) -> str:
+    """Write control characters as ``repr`` does, so that the name of a layer cannot drive the terminal."""
+    return "".join(x if x.isprintable() or x == "\n" else repr(x)[1:-1] for x in message)
 
 
 def _user_frame() -> FrameType:

@@ -46,11 +46,6 @@ def printable(text: object) -> str:
     return "".join(kept)
 
 
-def printable_lines(text: str) -> str:
-    """Apply :func:`printable` to each line."""
-    return "\n".join(map(printable, text.split("\n")))
-
-
 def spell(text: str, encoding: str) -> str:
     r"""Write signs that an encoding does not have with signs that it has.
 
