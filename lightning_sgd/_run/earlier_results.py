@@ -15,6 +15,7 @@ from lightning.pytorch.utilities import rank_zero_info
 from lightning_sgd._run.folders import file_names, is_remote, new_file, path_of, read_file
 from lightning_sgd._run.shared_scores import send_scores
 from lightning_sgd._system.run_files import FINDINGS, RESULTS, SCORES
+from lightning_sgd._system.terminal import printable
 
 if TYPE_CHECKING:
     from lightning_sgd._run.trackers import Tracker
@@ -68,7 +69,7 @@ class EarlierResults:
         """Say once where the files are."""
         if self.target and not self.has_told:
             self.has_told = True
-            rank_zero_info(f"Moved the results of an earlier run to {self.target}")
+            rank_zero_info(f"Moved the results of an earlier run to {printable(self.target)}")
 
     def _earlier(self, names: Collection[str]) -> list[str]:
         unclaimed = set(names) - self._own_names

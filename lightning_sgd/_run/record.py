@@ -108,7 +108,8 @@ class Record:
             name: [asdict(each) for each in findings if each.severity == "warning"]
             for name, findings in self.findings.items()
         }
-        return {name: warnings for name, warnings in found.items() if warnings}
+        text = json.dumps({name: each for name, each in found.items() if each}, default=str)
+        return dict(json.loads(text))
 
     def summary(self) -> dict[str, str | int]:
         """Return the status, the number of warnings, and the findings of each plug-in as text."""

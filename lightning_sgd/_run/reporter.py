@@ -55,7 +55,7 @@ class ResultStore:
     def write(self, trainer: Trainer, findings: Sequence[Finding]) -> None:
         """Replace the findings, here and in the main process of this node."""
         self._findings = by_severity(findings)
-        _replace(trainer, self._sent_findings, {"findings": list(map(asdict, self._findings))})
+        _send_back(trainer, self._sent_findings, {"findings": list(map(asdict, self._findings))})
 
     def clear(self, trainer: Trainer) -> None:
         """Begin a ``fit`` without findings. The state stays, since an average outlasts a ``fit`` that fails."""
@@ -64,10 +64,10 @@ class ResultStore:
 
     def leave_state(self, trainer: Trainer, state: dict[str, Any]) -> None:
         """Replace the state that the main process of this node has yet to take."""
-        _replace(trainer, self.state, state)
+        _send_back(trainer, self.state, state)
 
 
-def _replace(trainer: Trainer, sent: WorkerResults, results: dict[str, Any]) -> None:
+def _send_back(trainer: Trainer, sent: WorkerResults, results: dict[str, Any]) -> None:
     """Leave results in a rank. Neither there nor in the main process may earlier ones pass for them."""
     sent.discard()
     if trainer.local_rank == 0:

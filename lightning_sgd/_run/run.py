@@ -187,7 +187,10 @@ class Run:
 
     def _announce(self, name: str, moment: str, text: str, lines: list[str]) -> None:
         if printed := f"{name}: {text}" if is_verbose() else "\n".join(lines):
-            rank_zero_info(printed, extra={"moment": moment})
+            # A log file cannot take the lone surrogates of a path that is not UTF-8.
+            rank_zero_info(
+                printed.encode(errors="backslashreplace").decode(), extra={"moment": moment}
+            )
         self._record.plugins[name][moment] = text
 
     # Findings of single ranks, which cannot communicate after an exception.
