@@ -117,7 +117,7 @@ def fit_case(case, folder, checkpoint=None):
         x[-1] = torch.nan
     data = DataLoader(TensorDataset(x, x[:, :4].argmax(1)), 8)
     plugin = pickled_plugins.build(case)
-    saving = ModelCheckpoint(folder, save_last=True)
+    saving = ModelCheckpoint(checkpoint.parent if checkpoint else folder, save_last=True)
     run = logging_trainer(folder, plugin, saving, max_epochs=3, limit_val_batches=1)
     run.fit(module, data, data, ckpt_path=checkpoint)
     return plugin

@@ -302,7 +302,7 @@ class Monitor(GuardedCallback):
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Leave what was measured to the process that started this one, where Lightning forked."""
-        if self._result_store.state.is_in_worker:
+        if trainer.local_rank == 0:
             self._result_store.leave_state(trainer, self.results())
 
     def fetch_results(self) -> None:

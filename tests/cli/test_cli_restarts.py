@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import json
 import shutil
 from functools import partial
 from pathlib import Path
@@ -133,6 +134,16 @@ def test_restarting_the_same_command_leaves_no_trace_also_after_the_end(train, c
     assert contents(RUN) == before
     assert not list(RUN.glob("earlier*"))
     assert "Moved" not in caplog.text
+
+
+def test_a_run_with_only_parameter_groups_finishes_and_a_restart_leaves_its_record(train):
+    words = saving(), "--optimizer.weight_decay=0.1", "--decay_norms_and_biases=false"
+    train(2, *words)
+    record = (RUN / "findings.json").read_bytes()
+    assert json.loads(record)["run"]["status"] == "finished"
+    (RUN / "findings.json").write_bytes(record + b" ")
+    train(2, *words, "--ckpt_path=elsewhere/last.ckpt")
+    assert (RUN / "findings.json").read_bytes() == record + b" "
 
 
 def test_a_checkpoint_continues_its_own_log_and_keeps_the_steps_after_it(train):

@@ -78,7 +78,7 @@ def test_the_index_of_pandas_is_no_feature(tmp_path):
     for path in tmp_path.iterdir():
         data = TableDataModule(path)
         assert data.feature_names == ["x"], path
-        assert "is not a feature" in data._describe(data._fitted())
+        assert "is not a feature" in data._describe(data._fitted()).full
     with pytest.warns(UserWarning, match="`index` looks like row numbers"):
         TableDataModule(frame.reset_index()).setup("fit")
 

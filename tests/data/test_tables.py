@@ -176,7 +176,7 @@ def test_the_task_follows_from_the_target(target, settings, task):
     data = ready(columns, **settings)
     assert data._fitted().target.task == task
     # Numbers of classes are not told from other numbers, but whoever has them learns of it.
-    is_hinted = "If its 3 values are classes, set `task" in data._describe(data._fitted())
+    is_hinted = "If its 3 values are classes, set `task" in data._describe(data._fitted()).full
     assert is_hinted == (target == [1, 2, 3] and not settings)
 
 
