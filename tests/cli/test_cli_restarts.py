@@ -137,7 +137,7 @@ def test_restarting_the_same_command_leaves_no_trace_also_after_the_end(train, c
 
 
 def test_a_run_with_only_parameter_groups_finishes_and_a_restart_leaves_its_record(train):
-    words = saving(), "--optimizer.weight_decay=0.1", "--decay_norms_and_biases=false"
+    words = saving(), "--param_groups=[{params: ., lr: 0.5}]"
     train(2, *words)
     record = (RUN / "findings.json").read_bytes()
     assert json.loads(record)["run"]["status"] == "finished"

@@ -18,7 +18,7 @@ class Listener:
         self.events, self.state = [], state or {}
 
     def __getattr__(self, name):
-        return lambda *_: name in self.events or self.events.append(name)
+        return lambda *_, **__: name in self.events or self.events.append(name)
 
     def state_dict(self):
         return self.state
@@ -32,7 +32,7 @@ def fit(folder, listener, failing=None, checkpoint=None):
     if failing:
         hooks[failing] = lambda *_: 1 / 0
     watching = LambdaCallback(
-        setup=lambda run, *_: fit_watcher.FitWatcher(run, listener).attach(),
+        setup=lambda run, *_, **__: fit_watcher.FitWatcher(run, listener).attach(),
         on_train_epoch_end=lambda run, _: run.save_checkpoint(folder / "last.ckpt"),
         **hooks,
     )
