@@ -41,6 +41,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from benchmarks._shared import argument_parser, markdown, publish, silence
 from lightning_sgd import HardSampleMonitor, RankMonitor
+from lightning_sgd._system.processes import START_METHOD
 from lightning_sgd.report import report
 from lightning_sgd.report.sources import find_runs, read_run
 from lightning_sgd.report.wandb_log import records
@@ -230,7 +231,8 @@ class FinishingModel(Model):
 def check_wandb(
     strategy: str, module: type[Model] = Model, *, fails: bool = False, is_started: bool = False
 ) -> str:
-    """Check that an offline run on two ranks has its metrics, findings and files."""
+    """Check that an offline run on forked ranks has its metrics, findings and files; other systems spawn them."""
+    strategy = f"{strategy}_{START_METHOD}"
     logger = WandbLogger(offline=True, save_dir="." if is_started else "logs")
     if is_started:
         _ = logger.experiment
@@ -295,13 +297,11 @@ def check_failing_store() -> str:
 
 
 HARD_CASES: dict[str, Callable[[], str]] = {
-    "W&B, `local_sgd_fork`": partial(check_wandb, "local_sgd_fork"),
-    "W&B, `ddp_fork`": partial(check_wandb, "ddp_fork"),
-    "W&B, a run from before the fork": partial(check_wandb, "ddp_fork", is_started=True),
-    "W&B, a forked rank that fails": partial(check_wandb, "ddp_fork", fails=True),
-    "W&B, `wandb.finish()` in `on_train_end`": partial(
-        check_wandb, "local_sgd_fork", FinishingModel
-    ),
+    "W&B, ranks of Local SGD": partial(check_wandb, "local_sgd"),
+    "W&B, ranks of DDP": partial(check_wandb, "ddp"),
+    "W&B, a run that the main process has started": partial(check_wandb, "ddp", is_started=True),
+    "W&B, a rank that fails": partial(check_wandb, "ddp", fails=True),
+    "W&B, `wandb.finish()` in `on_train_end`": partial(check_wandb, "local_sgd", FinishingModel),
     "W&B, a second attempt": partial(check_second_attempt, TRACKERS["W&B, offline"]),
     "MLflow, a second attempt": partial(check_second_attempt, TRACKERS["MLflow, files"]),
     "MLflow, a failing artifact store": check_failing_store,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import gc
+import inspect
 import pickle
 import tempfile
 import traceback
@@ -106,9 +107,11 @@ def check_failure_outside_on_one_of_two_ranks(subject, folder, timeout=HANG_SECO
 def _noting_collectives_of_findings(file):
     def noting(name, collective):
         def call(*args, **kwargs):
-            callers = (frame.f_code for frame, _ in traceback.walk_stack(None))
-            if Run._report_failure.__code__ in callers:
-                file.write_text(name)
+            callers = [frame.f_code for frame, _ in traceback.walk_stack(inspect.currentframe())]
+            # Lightning's own handler broadcasts when the launcher ends this rank.
+            is_handler = any(each.co_name == "_sigterm_notifier_fn" for each in callers)
+            if Run._report_failure.__code__ in callers and not is_handler:
+                file.write_text(name + " in " + " < ".join(each.co_name for each in callers[:8]))
             return collective(*args, **kwargs)
 
         return call
