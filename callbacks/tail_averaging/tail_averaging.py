@@ -502,9 +502,8 @@ class TailAveraging(Reporter, TrainerCallback):
     def _restore(self, state: dict[str, Any] | None) -> None:
         if state:
             self.load_state_dict(state)
-        elif (
-            state is not None
-        ):  # it is lost, and an earlier average does not belong to these weights
+        elif state is not None:
+            # It is lost, and an earlier average does not belong to these weights.
             self._reset()
 
     def _train(self, trainer: Trainer, pl_module: LightningModule, run: Callable[[], None]) -> None:

@@ -33,7 +33,7 @@ class Deadline:
 
     def wait_for(self, device: torch.device) -> bool:
         """Return whether a device finishes its queue in time. Reading from one that waits for a dead rank blocks."""
-        with suppress(RuntimeError):  # one that has failed raises instead of blocking
+        with suppress(Exception):  # it has no events, or has failed and raises instead of blocking
             event = torch.get_device_module(device).Event()
             event.record()
             while not event.query():

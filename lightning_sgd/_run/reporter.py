@@ -31,7 +31,7 @@ LOST = Finding(
 
 
 class ResultStore:
-    """The findings of one plug-in, and the way on which they and its state return from a forked or spawned rank.
+    """The findings of one plug-in, which return from a forked or spawned rank together with its state.
 
     Attributes:
         state: What the plug-in has measured or averaged there.
@@ -91,7 +91,7 @@ class Reporter:
     """Whether it has printed its start message, and not yet its closing one."""
     _early_warnings: Sequence[Finding] = ()
     """Those that were stored when they were found. The closing findings replace them."""
-    _continued_findings: Sequence[Finding] = ()
+    _continued_findings: Sequence[Finding] | None = None
     """Those of the trainer's last ``fit``, if this one continues it. They stay if no step is left."""
 
     @property
@@ -110,7 +110,7 @@ class Reporter:
         """Forget the last run, when a ``fit`` begins."""
         Run.of(trainer)  # watches the fit from here on
         is_continued = trainer.global_step > 0 and trainer.ckpt_path is None
-        self._continued_findings = self._result_store.read() if is_continued else ()
+        self._continued_findings = self._result_store.read() if is_continued else None
         self._result_store.clear(trainer)
         self._own_keys = None
         self._is_running = False
@@ -190,10 +190,10 @@ class Reporter:
     def _report_without_steps(self, trainer: Trainer) -> None:
         """Report on a run that had finished before this ``fit``."""
         with Run.of(trainer).reporting(f"{self._instance(trainer).name} has no closing findings"):
-            if self._continued_findings:
-                report_findings(trainer, self, self._continued_findings)
-            else:
+            if self._continued_findings is None:  # on all ranks or on none
                 self._report_from_checkpoint(trainer)
+            elif self._continued_findings:
+                report_findings(trainer, self, self._continued_findings)
 
     def _report_from_checkpoint(self, trainer: Trainer) -> None:
         """Give the closing message of the run that has saved the checkpoint; called on all ranks."""

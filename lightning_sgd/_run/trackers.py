@@ -158,7 +158,10 @@ class Wandb(Tracker):
         prefix = prefixed_key(self.logger, "findings/")
         values = {prefix + key: value for key, value in summary.items()}
         shown = self.logger.experiment.summary
-        for key in _outdated(dict(shown), values, prefix):
+        # Each access is a request to W&B's service, and a run may have thousands of keys.
+        keys = shown.keys()
+        own = {key: shown[key] for key in keys if key.startswith(prefix)}
+        for key in _outdated(own, values, prefix):
             del shown[key]
         shown.update(values)
 
