@@ -253,7 +253,7 @@ def check_wandb(
     assert ("failed" if fails else "finished") in stored.text, stored.text
     assert ("traffic" in stored.text) == strategy.startswith("local_sgd"), stored.text
     assert fails or stored.files >= FILES, FILES - stored.files
-    return "metrics, findings and files"
+    return "metrics and status" if fails else "metrics, findings and files"
 
 
 def check_second_attempt(tracker: Tracker) -> str:
