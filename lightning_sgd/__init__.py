@@ -65,7 +65,9 @@ ESTIMATORS = ("GrowNetClassifier", "GrowNetRanker", "GrowNetRegressor")
 
 
 def __getattr__(name: str) -> Any:
-    """Import the estimators lazily, because scikit-learn is optional."""
+    """Import the estimators lazily, because scikit-learn is optional, and the mixin, which needs LightningCLI."""
+    if name == "ParamGroupsMixin":
+        return import_module("lightning_sgd.cli").ParamGroupsMixin
     if name in ESTIMATORS:
         return getattr(import_module("lightning_sgd.estimators"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

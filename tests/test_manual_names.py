@@ -19,7 +19,7 @@ from lightning_sgd.catalogue import plugins
 from lightning_sgd.cli.completion import _training_parsers
 from lightning_sgd.cli.entry import _own_parser
 
-EXPORTED = [*lightning_sgd.__all__, *lightning_sgd.ESTIMATORS]
+EXPORTED = [*lightning_sgd.__all__, *lightning_sgd.ESTIMATORS, "ParamGroupsMixin"]
 MODULES = """
 builtins collections collections.abc
 torch.amp torch.distributed torch.distributed.fsdp torch.distributed.tensor torch.nn.utils.rnn torch.optim

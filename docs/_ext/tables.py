@@ -46,7 +46,12 @@ HEADINGS = {
     "callback": "Callbacks",
     "strategy": "Strategies",
 }
-API_SECTIONS = (*CATALOGUE, *GROUPS, Group(title="Estimators", symbols=lightning_sgd.ESTIMATORS))
+API_SECTIONS = (
+    *CATALOGUE,
+    *GROUPS,
+    Group(title="LightningCLI", symbols=("ParamGroupsMixin",)),
+    Group(title="Estimators", symbols=lightning_sgd.ESTIMATORS),
+)
 SIGNS = {"works": "✓", "refused": "rejected", "": "–"}
 WORDS = {"works": "tested", "refused": "rejected", "": "no test"}
 OWN_ROWS = {

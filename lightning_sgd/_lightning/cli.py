@@ -26,8 +26,8 @@ def subcommand_parser(cli: LightningCLI, subcommand: str) -> LightningArgumentPa
     return parser
 
 
-def automatic_settings(cli: LightningCLI, subcommand: str | None) -> list[list[Any]]:
-    """Return the class paths and arguments of the optimizers, and of the schedulers, that LightningCLI would build."""
+def automatic_settings(cli: LightningCLI, subcommand: str | None) -> list[dict[str, Any]]:
+    """Return the settings of the optimizers, and of the schedulers, that LightningCLI would build, by their keys."""
     parser = require(cli, "_parser")(subcommand)
 
     def settings(key: str, kind: Any) -> Any:
@@ -35,7 +35,7 @@ def automatic_settings(cli: LightningCLI, subcommand: str | None) -> list[list[A
         return given if isinstance(kind, tuple) else _global_add_class_path(kind, given)
 
     return [
-        [settings(key, kind) for key, (kind, link) in each.items() if link == "AUTOMATIC"]
+        {key: settings(key, kind) for key, (kind, link) in each.items() if link == "AUTOMATIC"}
         for each in (require(parser, "_optimizers"), require(parser, "_lr_schedulers"))
     ]
 

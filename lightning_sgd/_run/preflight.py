@@ -187,6 +187,9 @@ def steps_left(trainer: Trainer) -> float:
 
 def _about_schedules(trainer: Trainer) -> Iterator[Diagnosis]:
     for config in trainer.lr_scheduler_configs:
+        if hasattr(config.scheduler, "num_steps_per_call"):  # ours count the steps themselves
+            yield about_schedule(config.scheduler, "step", num_training_steps(trainer))
+            continue
         if config.interval == "step":
             left = steps_left(trainer) / steps_per_batch(trainer)
         else:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from pathlib import Path
@@ -35,6 +35,7 @@ from lightning_sgd._run.record import Record, Status
 from lightning_sgd._run.trackers import Tracker
 from lightning_sgd._run.uploads import Uploads
 from lightning_sgd._system.run_files import FINDINGS
+from lightning_sgd._system.terminal import printable
 from lightning_sgd._tensors.distributed import gather_texts
 
 if TYPE_CHECKING:
@@ -67,6 +68,7 @@ class Run:
         has_no_steps: Whether it resumes a run that had finished. Metrics and files are then left as they are.
         observer: That of the steps, if a plug-in has started one.
         patches: Are removed when training ends.
+        prepare_training: Is called after a checkpoint has been restored, and before the hooks ``on_train_start``.
         uploads: To be used on rank 0.
     """
 
@@ -74,6 +76,7 @@ class Run:
         self.has_no_steps = False
         self.observer: StepObserver | None = None
         self.patches = Patches()
+        self.prepare_training: Callable[[Trainer], None] | None = None
         self.uploads = Uploads(trainer, self.reporting)
         self._trainer = trainer
         self._watcher = FitWatcher(trainer, self)
@@ -120,6 +123,7 @@ class Run:
         instance: Instance,
         message: MessageLike,
         *,
+        lines: Sequence[str] = (),
         advice: Sequence[Finding] = (),
         warnings: Sequence[Finding] = (),
         is_custom: bool = False,
@@ -127,17 +131,20 @@ class Run:
         """Print the essentials of a start message, and store all of it.
 
         Args:
+            lines: Continue the message, and are printed whole.
             warnings: Those of the first measurement. They are not printed again.
         """
         if not is_custom:
             message = Message.of(message).printable()
-        lines = [start_line(instance.name, message, is_custom=is_custom)]
+        lines = [printable(line) for line in lines]
+        printed = [start_line(instance.name, message, is_custom=is_custom)]
+        printed += [f"  {line}" for line in lines]
         for finding in advice:
-            lines += advice_lines(finding)
+            printed += advice_lines(finding)
         self._record.plugins[instance.name] = {}  # the trial of a finder may have ended before
         self._record.set_findings(instance, [*advice, *warnings])
-        text = sentences(str(message), capitalized(full_text(advice)))
-        self._announce(instance.name, "start", text, lines)
+        text = sentences(str(message), *lines, capitalized(full_text(advice)))
+        self._announce(instance.name, "start", text, printed)
         self._store(uploads=bool(advice))
 
     def announce_end(
@@ -303,6 +310,8 @@ class Run:
     def begin_training(self) -> None:
         """Mark the run as running."""
         if self._record.status is Status.PENDING:
+            if self.prepare_training is not None:
+                self.prepare_training(self._trainer)
             self._record.status = Status.RUNNING
             self._store()
 

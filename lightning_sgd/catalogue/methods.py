@@ -716,6 +716,7 @@ GROUPS: tuple[Group, ...] = (
     ),
     Group(title="Checkpoints", symbols=("export_checkpoint",)),
     Group(title="Parameter groups", symbols=("param_groups",)),
+    Group(title="Warm-up", symbols=("WarmupCosineLR",)),
     Group(title="Findings", symbols=("Finding",)),
     Group(title="Warnings", symbols=("NoEffectWarning", "OutsideIntendedUseWarning")),
 )

@@ -5,14 +5,17 @@ from __future__ import annotations
 import logging
 import re
 import warnings
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack
+from multiprocessing.context import get_spawning_popen
 from textwrap import indent
+from typing import Any
 
 from lightning.fabric.utilities import seed
 from lightning.pytorch.utilities import rank_zero
 
+from lightning_sgd._run._message import LOGGER
 from lightning_sgd._run.preflight import HEADING
+from lightning_sgd._system.terminal import speak_to_any_terminal
 
 END_HEADING = "lightning-sgd, after the last step:"
 REPEATED = re.compile(
@@ -47,17 +50,44 @@ class Block(logging.Filter):
         return REPEATED.match(text) is None
 
 
-@contextmanager
-def quiet_console() -> Iterator[None]:
-    """Suppress non-actionable messages within the context."""
-    block = Block()
-    loggers = [logging.getLogger(module.__name__) for module in (rank_zero, seed)]
-    for logger in loggers:
-        logger.addFilter(block)
-    try:
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", LIGHTNINGS_OWN, FutureWarning)
-            yield
-    finally:
-        for logger in loggers:
-            logger.removeFilter(block)
+class Console(ExitStack):
+    """How a command prints, until the context ends. A spawned rank that unpickles it prints in the same way."""
+
+    def __init__(self, *, is_quiet: bool) -> None:
+        super().__init__()
+        self._is_quiet = is_quiet
+        self._ignored: list[str] = []
+
+    def begin(self) -> None:
+        """Suppress non-actionable messages, or else let the plug-ins print theirs in full."""
+        if not self._is_quiet:
+            self.callback(LOGGER.setLevel, LOGGER.level)
+            LOGGER.setLevel(logging.DEBUG)
+            return
+        block = Block()
+        for module in (rank_zero, seed):
+            logger = logging.getLogger(module.__name__)
+            logger.addFilter(block)
+            self.callback(logger.removeFilter, block)
+        self.enter_context(warnings.catch_warnings())
+        warnings.filterwarnings("ignore", LIGHTNINGS_OWN, FutureWarning)
+
+    def ignore(self, warning: str) -> None:
+        """Suppress another warning, unless the command is verbose."""
+        if self._is_quiet:
+            self._ignored.append(warning)
+            warnings.filterwarnings("ignore", warning)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Leave the filters of this process behind."""
+        return _unpickle, (self._is_quiet, self._ignored, get_spawning_popen() is not None)
+
+
+def _unpickle(is_quiet: bool, ignored: list[str], is_spawned: bool) -> Console:
+    console = Console(is_quiet=is_quiet)
+    if is_spawned:
+        speak_to_any_terminal()
+        console.begin()
+        for warning in ignored:
+            console.ignore(warning)
+    return console

@@ -6,7 +6,7 @@ import os
 import platform
 import shutil
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -43,11 +43,11 @@ ENOUGH_SHARED_MEMORY = 2**30
 ONE_REPLICA = ("num_replicas=1", "replica_id=0", "min_replicas=1")
 
 
-def examine(config: str | None = None, dry_run: bool = True) -> None:
+def examine(configs: Sequence[str] = (), dry_run: bool = True) -> None:
     """Print the findings.
 
     Args:
-        config: A file for ``lightning-sgd fit --config``, examined too.
+        configs: The values of ``--config`` for ``lightning-sgd fit``, which are examined too.
         dry_run: Whether to train that config for two steps.
 
     Raises:
@@ -56,9 +56,9 @@ def examine(config: str | None = None, dry_run: bool = True) -> None:
     console, problems = terminal(), 0
     parser = about_parser()
     findings = [*examine_machine(), parser]
-    if config and parser.level != "problem":
-        findings += examine_config(config, dry_run)
-    elif config:
+    if configs and parser.level != "problem":
+        findings += examine_config(configs, dry_run)
+    elif configs:
         findings.append(Diagnosis("warning", "config", "skipped, since it needs LightningCLI"))
     for finding in findings:
         style = STYLES[finding.level]
@@ -177,23 +177,26 @@ def about_shared_memory(free: int | None) -> Diagnosis:
     return Diagnosis("warning", "shared memory", text)
 
 
-def examine_config(file: str, dry_run: bool = True) -> Iterator[Diagnosis]:
+def examine_config(configs: Sequence[str], dry_run: bool = True) -> Iterator[Diagnosis]:
     """Instantiate a config and check its data loader, strategy, plug-ins and memory."""
     from lightning_sgd.cli.dry_run import about_warnings
     from lightning_sgd.cli.training import Preview
 
+    words = [f"--config={config}" for config in configs]
+    name = " with ".join(configs)
     try:
-        check_config(file)
+        for config in configs:
+            _expect_no_pipe(config)
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
-            built = Preview("fit", "--config", file)
+            built = Preview("fit", *words)
     except UsageError as error:
         yield Diagnosis("problem", "config", str(error))
         return
     except UnicodeDecodeError as error:
-        yield Diagnosis("problem", "config", f"{file} is not UTF-8 text: {error}")
+        yield Diagnosis("problem", "config", f"{name} is not UTF-8 text: {error}")
         return
-    yield Diagnosis("ok", "config", f"{file} builds a {type(built.model).__name__}")
+    yield Diagnosis("ok", "config", f"{name} builds a {type(built.model).__name__}")
     findings = [
         _about_loader(built),
         about_random_states(built.trainer),
@@ -201,7 +204,7 @@ def examine_config(file: str, dry_run: bool = True) -> Iterator[Diagnosis]:
         *about_warnings(caught),
     ]
     if dry_run and all(each.level != "problem" for each in findings):
-        findings += _dry_run(file, built)
+        findings += _dry_run(words, built)
     else:
         findings.append(
             Diagnosis("warning", "dry run", "skipped; plug-ins and memory are unchecked")
@@ -209,13 +212,14 @@ def examine_config(file: str, dry_run: bool = True) -> Iterator[Diagnosis]:
     yield from dict.fromkeys(findings)
 
 
-def _dry_run(file: str, built: CommandLine) -> list[Diagnosis]:
+def _dry_run(options: Sequence[str], built: CommandLine) -> list[Diagnosis]:
     """Make the dry run on the devices of this node."""
     from lightning_sgd.cli.dry_run import dry_run, dry_run_on_ranks
     from lightning_sgd.strategies import ElasticLocalSGDStrategy
 
     trainer = built.trainer
-    words, findings = ["--config", file, "--trainer.num_nodes=1"], []
+    words = [*options, "--trainer.num_nodes=1"]
+    findings = []
     if isinstance(trainer.strategy, ElasticLocalSGDStrategy):
         # With its own settings it would wait for the lighthouse, or join a running job.
         cls = type(trainer.strategy)
@@ -234,22 +238,10 @@ def _dry_run(file: str, built: CommandLine) -> list[Diagnosis]:
     return [*findings, *dry_run_on_ranks(*words)]
 
 
-def check_config(file: str) -> None:
-    """Reject files that would hang or crash the parser, such as a pipe."""
-    import yaml
-
-    from lightning_sgd.report.config import MAX_BYTES, load
-    from lightning_sgd.report.files import ReportError, read_binary
-
-    path = Path(file)
-    try:
-        load(read_binary(path, MAX_BYTES).decode(), path)
-    except UnicodeDecodeError as error:
-        raise UsageError(f"'{file}' is not UTF-8 text: save it as UTF-8") from error
-    except ReportError as error:
-        raise UsageError(str(error)) from error
-    except (FileNotFoundError, yaml.YAMLError):
-        return  # the parser of the command tells more, with the nearest name or the line
+def _expect_no_pipe(config: str) -> None:
+    # Not the methods of `Path`, which raise for inline YAML that is too long for a name.
+    if os.path.exists(config) and not os.path.isfile(config):  # noqa: PTH110, PTH113
+        raise UsageError(f"'{config}' is not a file, which the dry run could read again")
 
 
 def _about_loader(built: CommandLine) -> Diagnosis:

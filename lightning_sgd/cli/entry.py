@@ -134,10 +134,7 @@ def _own_parser() -> argparse.ArgumentParser:
     made["inspect"].add_argument("file", metavar="FILE", type=local, help=file_help)
     made["inspect"].set_defaults(run=_inspect)
     _add_export(made["export"])
-    config_help = "config that defines the model and data, as for `fit`"
-    made["scan"].add_argument(
-        "--config", metavar="FILE", type=local, required=True, help=config_help
-    )
+    _add_config(made["scan"], "config that defines the model and data", required=True)
     file_help = "weights of the classifier; no code in the file is executed"
     made["scan"].add_argument("--ckpt_path", metavar="FILE", required=True, help=file_help)
     reference_help = (
@@ -154,8 +151,7 @@ def _own_parser() -> argparse.ArgumentParser:
     made["plan"].set_defaults(run=_plan)
     _add_reproduce(made["reproduce"])
     _add_study(made["study"])
-    config_help = "also check this `fit` config, with a dry run of two steps"
-    made["doctor"].add_argument("--config", metavar="FILE", type=local, help=config_help)
+    _add_config(made["doctor"], "also check this config, with a dry run of two steps")
     skip_help = "only instantiate the config; plug-ins and memory are not checked"
     made["doctor"].add_argument(
         "--no-dry-run", action="store_false", dest="dry_run", help=skip_help
@@ -164,6 +160,20 @@ def _own_parser() -> argparse.ArgumentParser:
     own = {name: made[name] for name in OWN_COMMANDS}
     made["complete"].set_defaults(run=partial(_completion, own))
     return parser
+
+
+def _add_config(parser: argparse.ArgumentParser, text: str, *, required: bool = False) -> None:
+    parser.add_argument(
+        "-c",
+        "--config",
+        dest="configs",
+        metavar="FILE",
+        type=local,
+        action="append",
+        default=[],
+        required=required,
+        help=f"{text}; may be repeated, as for `fit`",
+    )
 
 
 def _add_export(parser: argparse.ArgumentParser) -> None:
@@ -253,10 +263,10 @@ def _export(checkpoint: str, file: str, optimizer_states: bool, weights_only: bo
     export(checkpoint, file, optimizer_states, weights_only)
 
 
-def _scan(config: str, ckpt_path: str, reference: list[str], device: str) -> None:
+def _scan(configs: list[str], ckpt_path: str, reference: list[str], device: str) -> None:
     from lightning_sgd.cli.scan import scan
 
-    scan(config, ckpt_path, reference, device)
+    scan(configs, ckpt_path, reference, device)
 
 
 def _plan(run_folder: str | None, as_json: bool, **given: Any) -> None:
@@ -283,7 +293,7 @@ def _completion(own: Mapping[str, argparse.ArgumentParser]) -> None:
     print_completion(own)
 
 
-def _doctor(config: str | None, dry_run: bool) -> None:
+def _doctor(configs: list[str], dry_run: bool) -> None:
     from lightning_sgd.cli.doctor import examine
 
-    examine(config, dry_run)
+    examine(configs, dry_run)

@@ -4,44 +4,96 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable, Collection
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from importlib.util import find_spec
 from itertools import accumulate
 from typing import Any, NoReturn
 
 from jsonargparse import ArgumentParser, Namespace, _typehints
+from lightning.pytorch.cli import LightningCLI
 from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from lightning_sgd._inputs.validation import InputError
+from lightning_sgd._lightning.cli import subcommand_parser
 from lightning_sgd._lightning.patches import Patches, require
 from lightning_sgd._run.checkpoint_checks import check_checkpoint, reject
 from lightning_sgd.cli.class_names import resolve
 from lightning_sgd.cli.failures import TRUST, reject_unreadable
 from lightning_sgd.cli.messages import one_line
+from lightning_sgd.cli.optimizer_message import about_overridden
+from lightning_sgd.cli.settings import Setting
 from lightning_sgd.strategies._checkpoints.export import read_entries
 
 PARTS_OF_MODELS = nn.Module, Optimizer, LRScheduler
 
 
 def with_hyperparameters(
-    parser: ArgumentParser, config: Namespace, *, is_trusted: bool
+    cli: LightningCLI, options: Sequence[str], *, is_trusted: bool
 ) -> Namespace:
-    """Return the config with the hyperparameters in its ``ckpt_path``, or raise an ``InputError``."""
+    """Return the config with the hyperparameters in its ``ckpt_path``, or raise an ``InputError``.
+
+    The ``options`` of the model on the command line override the checkpoint.
+    """
+    config: Namespace = cli.config
     command = config.subcommand
     path = config[command].ckpt_path
     saved = _read(path, is_trusted)
     if not saved:
         return config
-    chosen = config.clone().get(f"{command}.model")
+    chosen = config.clone()[command].model
+    with _naming_the_cause(path, command), Patches() as patches:
+        if not is_trusted:
+            names = re.findall(r"[\w.]+", " ".join([cli.parser.dump(config), *options]))
+            _NameGuard(set(names)).attach(patches)
+        config = cli.parser.parse_object({command: {"model": saved}}, config.clone())
+        settings = config[command]
+        settings.model = _reconcile_models(path, chosen.clone(), settings.model)
+        if options:
+            _apply_again(subcommand_parser(cli, command), options, settings, chosen)
+    return config
+
+
+def _apply_again(
+    parser: ArgumentParser, options: Sequence[str], settings: Namespace, chosen: Namespace
+) -> None:
+    """Let the parser apply the model's options to the checkpoint's values, as it has to those of the config."""
+    once = parser.parse_args(options, settings.clone())
+    twice = parser.parse_args(options, once.clone())
+    # What an option appends is in the checkpoint already if the same command has saved it.
+    for key, value in list(once.model.items()):
+        is_appended = isinstance(value, list) and len(twice.model[key]) > len(value)
+        if is_appended and key in chosen:
+            once.model[key] = chosen[key]
+
+    # The class stays, since that of the checkpoint may be a subclass of the one in the options.
+    for name in settings.model.as_dict().get("init_args", {}):
+        if f"init_args.{name}" in once.model:
+            settings.model.init_args[name] = once.model.init_args[name]
+    if "dict_kwargs" in once.model:
+        settings.model.dict_kwargs = settings.model.get("dict_kwargs", {}) | once.model.dict_kwargs
+
+
+def about_replaced(chosen: Namespace, model: Namespace, settings: Sequence[Setting]) -> str:
+    """Name the model's arguments that a config sets, and for which the checkpoint has other values."""
+    given = {key for setting in settings if setting.path[0] == "model" for key in setting.path}
+    names = []
+    for key, value in chosen.items():
+        name = key.replace("init_args.", "")
+        is_given = set(name.split(".")) <= given and name != "class_path"
+        if is_given and str(model.get(key)) != str(value):
+            names.append(f"model.{name}")
+    return about_overridden(names) if names else ""
+
+
+@contextmanager
+def _naming_the_cause(path: str, command: str) -> Iterator[None]:
     try:
-        with Patches() as patches:
-            if not is_trusted:
-                names = re.findall(r"[\w.]+", parser.dump(config))
-                _NameGuard(set(names)).attach(patches)
-            config = parser.parse_object({command: {"model": saved}}, config)
+        yield
+    except InputError:
+        raise
     except _RefusedName as error:
         remedy = f"If the model needs it, name it in your config, or with '--model'. {TRUST}"
         reject(path, f"whose hyperparameters name {error}", remedy)
@@ -49,9 +101,6 @@ def with_hyperparameters(
         cause = one_line(str(error), [], command)
         remedy = "Use the model that it was trained with."
         reject(path, f"whose hyperparameters do not match the model ({cause})", remedy)
-    if isinstance(chosen, Namespace) and "class_path" in chosen:
-        config[command].model = _reconcile_models(path, chosen, config[command].model)
-    return config
 
 
 def _read(path: str, is_trusted: bool) -> dict[str, Any]:

@@ -28,7 +28,6 @@ from lightning_sgd._tensors.model_calls import ModelCall
 from lightning_sgd._tensors.samples import has_plain_batches, worker_settings
 from lightning_sgd.callbacks import TitrationMonitor
 from lightning_sgd.callbacks.titration_monitor import classifier_for
-from lightning_sgd.cli.doctor import check_config
 from lightning_sgd.cli.errors import UsageError
 from lightning_sgd.cli.messages import told_by_constructor
 from lightning_sgd.cli.training import Preview
@@ -64,23 +63,25 @@ TRAINER = {**ON_CPU, "precision": "32-true", "logger": "false"}
 SUFFIXES = (".ckpt", ".pt", ".pth", ".bin")
 
 
-def scan(config: str, ckpt_path: str, reference: Sequence[str] = (), device: str = "cpu") -> None:
+def scan(
+    configs: Sequence[str], ckpt_path: str, reference: Sequence[str] = (), device: str = "cpu"
+) -> None:
     """Search a classifier for a trigger, and measure its predictions on noise; save CSV files and an HTML report.
 
     Args:
-        config: A file for ``lightning-sgd fit --config``, which names model and data.
+        configs: The values of ``--config`` for ``lightning-sgd fit``, which name model and data.
         ckpt_path: The weights: a file, or an address that fsspec knows. No code that it names is run.
         reference: Files with the weights of clean models, or folders of such files, to compare those predictions with.
         device: Where the model runs, such as ``cuda:1``.
     """
-    check_config(config)
     clean, place = _files(reference), _device(device)
     out = console()
     with _local(ckpt_path) as file:
         read_checkpoint(file)
         # Without the checkpoint, whose hyperparameters could name classes, and their code would run.
         trainer = [f"--trainer.{name}={value}" for name, value in TRAINER.items()]
-        built = Preview("fit", "--config", config, "--seed_everything=false", *trainer)
+        words = [f"--config={config}" for config in configs]
+        built = Preview("fit", *words, "--seed_everything=false", *trainer)
         try:
             built.model.to(place)
             classifier, samples, class_dim = _classifier_and_samples(built)

@@ -34,19 +34,20 @@ def add_interval_argument(
             type=Literal["step", "epoch"] | None,
             default=argparse.SUPPRESS,
             help=(
-                "Step the scheduler after every optimizer step, or after every epoch. The default is the scheduler's "
-                "attribute `interval`, or else `epoch`. In a config, write it beside `class_path`."
+                "Step the scheduler after every optimizer step, or after every epoch. The default is `step` for "
+                "OneCycleLR, CyclicLR and the schedulers of lightning-sgd, and `epoch` for torch's others. In a "
+                "config, write it beside `class_path`."
             ),
         )
 
 
-def accept_interval(parser: ArgumentParser) -> None:
-    """Let the option ``--lr_scheduler`` read and write ``interval`` beside ``class_path``."""
+def accept_interval(parser: ArgumentParser, key: str) -> None:
+    """Let the option of a scheduler read and write ``interval`` beside ``class_path``."""
     # Its class is private in jsonargparse.
-    action: Any = {each.dest: each for each in parser._actions}["lr_scheduler"]
+    action: Any = {each.dest: each for each in parser._actions}[key]
     # Not `wrap`, which would keep the callback that saves the config from being pickled.
     patches = Patches()
-    patches.replace(action, "_check_type", _around(action._check_type, _read))
+    patches.replace(action, "_check_type", _around(action._check_type, partial(_read, key)))
     patches.replace(action, "serialize", _around(action.serialize, _write))
 
 
@@ -56,6 +57,11 @@ def pop_interval(scheduler: Namespace | None) -> str | None:
         return None
     interval: str | None = scheduler.get("init_args", {}).pop(INTERVAL, None)
     return interval
+
+
+def put_interval(scheduler: Namespace, interval: str) -> None:
+    """Add ``interval`` to the parsed settings of a scheduler. They have no ``class_path`` if the CLI fixes it."""
+    scheduler[f"init_args.{INTERVAL}" if "class_path" in scheduler else INTERVAL] = interval
 
 
 def _class_of(scheduler: Namespace) -> object:
@@ -78,7 +84,7 @@ def _around(method: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable
     return update_wrapper(partial(wrapper, method), method)
 
 
-def _read(check: Callable[..., Any], value: object, **kwargs: Any) -> Any:
+def _read(key: str, check: Callable[..., Any], value: object, **kwargs: Any) -> Any:
     settings = _as_mapping(value)
     init_args = settings.get("init_args") or {}
     if not isinstance(init_args, dict):  # left to the parser's error
@@ -90,7 +96,7 @@ def _read(check: Callable[..., Any], value: object, **kwargs: Any) -> Any:
         # A study's overrides go to `init_args`, and take precedence.
         value = settings | {"init_args": {INTERVAL: interval} | init_args}
 
-    before = (kwargs.get("cfg") or {}).get("lr_scheduler")
+    before = (kwargs.get("cfg") or {}).get(key)
     had_own = isinstance(before, Namespace) and not _needs_interval(_class_of(before))
     scheduler = check(value, **kwargs)
     if had_own and not is_given and scheduler and _needs_interval(_class_of(scheduler)):

@@ -8,22 +8,16 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import TypeAlias
 
 import yaml
 
-from lightning_sgd._inputs._yaml import expanded_size
+from lightning_sgd.cli.config_text import about_size, load_config
 from lightning_sgd.cli.errors import UsageError, local, nearest
 
 KeyPath: TypeAlias = tuple[str | int, ...]
-
-MAX_VALUES = 100_000
-"""Maximum number of values in a config after alias expansion."""
-MAX_DEPTH = 64
-"""Maximum nesting of lists and mappings after alias expansion. The parsers recurse at every level."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,12 +90,19 @@ def config_files(words: Sequence[str]) -> list[Path]:
     return [Path(file).resolve() for file in files]
 
 
+def model_options(words: Sequence[str]) -> list[str]:
+    """Return the options that set the model or one of its arguments, each as one word."""
+    options = _options(words)
+    return [f"{name}={value}" for name, value in options if name.partition(".")[0] == "--model"]
+
+
 def check_configs(words: Sequence[str]) -> None:
-    """Validate the config files before the parser reads them."""
+    """Validate the options and config files before they are read here, and by the parser."""
     for name, value in _options(words):
+        if problem := about_size(value):
+            raise UsageError(f"option '{name}' {problem}")
         # Not a pipe, as the shell makes it for `<(…)`: it can be read only once.
         is_config = name in {"-c", "--config"} and value
-        _check_depth(value, f"option '{name}'")
         if is_config and re.match(r"\w+://", value):  # else it may be inline YAML
             local(value)
         with suppress(OSError):  # an inline value may be too long for a file name
@@ -109,8 +110,18 @@ def check_configs(words: Sequence[str]) -> None:
                 _read_yaml(value)
                 _check_encoding(value)
             elif value.endswith((".yaml", ".yml")) and Path(value).is_file():
-                _check_depth(Path(value).read_bytes(), f"config file '{value}'")
                 _check_encoding(value)
+
+
+def name_source(text: str, settings: Sequence[Setting]) -> str:
+    """Name the file that has this YAML, if a setting includes it, or else quote its beginning."""
+    for setting in settings:
+        with suppress(OSError, ValueError):
+            file = Path(setting.source or "").parent / str(setting.value)
+            is_yaml = file.suffix in {".yaml", ".yml", ".json"} and file.is_file()
+            if is_yaml and file.read_text(encoding="utf-8") == text:
+                return f"config file '{file}'"
+    return f"the YAML that begins with '{' '.join(text[:40].split())}'"
 
 
 def _check_encoding(file: str) -> None:
@@ -127,33 +138,6 @@ def _check_encoding(file: str) -> None:
         raise UsageError(
             f"config file '{file}' is UTF-8, but would be read as {encoding}: set the environment variable PYTHONUTF8=1"
         )
-
-
-def too_deep(source: str) -> str:
-    """Return the error message for YAML that is nested beyond the limit."""
-    return (
-        f"{source} is nested more than {MAX_DEPTH} levels deep: check its brackets and indentation"
-    )
-
-
-def _check_depth(text: str | bytes, source: str) -> None:
-    """Measure the nesting on the event stream, which needs no recursion. Syntax errors are left to the loader."""
-    heights: dict[str | None, int] = {}
-    anchors: list[str | None] = []
-    deepest = [0]  # the greatest depth reached in the document and in each open collection
-    with suppress(yaml.YAMLError):
-        for event in yaml.parse(text, yaml.SafeLoader):
-            if isinstance(event, yaml.CollectionStartEvent):
-                anchors.append(event.anchor)
-                deepest.append(len(anchors))
-            elif isinstance(event, yaml.AliasEvent):
-                deepest[-1] = max(deepest[-1], len(anchors) + heights.get(event.anchor, 0))
-            elif isinstance(event, yaml.CollectionEndEvent):
-                anchor, depth = anchors.pop(), deepest.pop()
-                heights[anchor] = depth - len(anchors)
-                deepest[-1] = max(deepest[-1], depth)
-            if deepest[-1] > MAX_DEPTH:
-                raise UsageError(too_deep(f"{source}, line {event.start_mark.line + 1},"))
 
 
 def missing_file(what: str, file: str) -> str:
@@ -175,7 +159,7 @@ def _options(words: Sequence[str]) -> Iterator[tuple[str, str]]:
 
 def _parse(value: str) -> object:
     try:
-        return yaml.safe_load(value)
+        return load_config(value, yaml.safe_load)
     except (yaml.YAMLError, ValueError):  # such as the date 2024-13-01
         return value
 
@@ -212,26 +196,30 @@ def _leaves(path: KeyPath, tree: object, source: str | None) -> Iterator[Setting
         yield Setting(path, tree, source)
 
 
-def _check_keys(file: str, node: yaml.Node) -> int:
-    """Reject duplicate keys, and count the node as one value."""
-    if isinstance(node, yaml.MappingNode):
-        seen: dict[str, yaml.Node] = {}
-        with_dots: list[str] = []
-        for key, _ in node.value:
-            if isinstance(key, yaml.ScalarNode) and seen.setdefault(key.value, key) is not key:
-                first, line = (each.start_mark.line + 1 for each in (seen[key.value], key))
-                where = f"in line {line}" if first == line else f"in lines {first} and {line}"
-                raise UsageError(
-                    f"config file '{file}' sets the key '{key.value}' twice, {where}: keep one"
-                )
-            # The parser would silently drop the dotted key.
-            if dotted := next((x for x in with_dots if x.startswith(f"{key.value}.")), None):
-                raise UsageError(
-                    f"config file '{file}' sets '{dotted}' before '{key.value}', which replaces it: move it there"
-                )
-            if isinstance(key, yaml.ScalarNode) and "." in key.value:
-                with_dots.append(key.value)
-    return 1
+def _check_keys(file: str, node: yaml.Node | None) -> None:
+    """Reject duplicate keys, at any depth."""
+    if isinstance(node, yaml.SequenceNode):
+        for item in node.value:
+            _check_keys(file, item)
+    if not isinstance(node, yaml.MappingNode):
+        return
+    seen: dict[str, yaml.Node] = {}
+    with_dots: list[str] = []
+    for key, value in node.value:
+        if isinstance(key, yaml.ScalarNode) and seen.setdefault(key.value, key) is not key:
+            first, line = (each.start_mark.line + 1 for each in (seen[key.value], key))
+            where = f"in line {line}" if first == line else f"in lines {first} and {line}"
+            raise UsageError(
+                f"config file '{file}' sets the key '{key.value}' twice, {where}: keep one"
+            )
+        # The parser would silently drop the dotted key.
+        if dotted := next((x for x in with_dots if x.startswith(f"{key.value}.")), None):
+            raise UsageError(
+                f"config file '{file}' sets '{dotted}' before '{key.value}', which replaces it: move it there"
+            )
+        if isinstance(key, yaml.ScalarNode) and "." in key.value:
+            with_dots.append(key.value)
+        _check_keys(file, value)
 
 
 def _read_yaml(file: str) -> dict[str, object]:
@@ -241,27 +229,30 @@ def _read_yaml(file: str) -> dict[str, object]:
         return {}
     try:
         text = file if file.startswith("{") else Path(file).read_text(encoding="utf-8")
-        _check_depth(text, f"config file '{file}'")
-        root = yaml.compose(text, yaml.SafeLoader)
-        if root and expanded_size(root, partial(_check_keys, file), {}) >= MAX_VALUES:
-            raise UsageError(
-                f"config file '{file}' has more than {MAX_VALUES} values after expanding its aliases (*)"
-            )
-        tree = yaml.safe_load(text)
+        if problem := about_size(text):
+            raise UsageError(f"config file '{file}' {problem}")
+        _check_keys(file, yaml.compose(text, yaml.SafeLoader))
+        tree = load_config(text, yaml.safe_load)
     except FileNotFoundError as error:
         raise UsageError(missing_file("config file", file)) from error
     except yaml.MarkedYAMLError as error:
-        mark = error.problem_mark
-        where = f" in line {mark.line + 1}, column {mark.column + 1}" if mark else ""
-        problem = error.problem
-        if space := re.search(
-            r"(?m)(^ *|:)\xa0", text
-        ):  # invisible, and reported far from its line
-            line = text.count("\n", 0, space.start()) + 1
-            where, problem = f" in line {line}", "replace the non-breaking space with a space"
-        raise UsageError(f"config file '{file}' is not YAML{where}: {problem}") from error
+        raise UsageError(f"config file '{file}' is not YAML{_about_syntax(error, text)}") from error
+    except UnicodeDecodeError as error:
+        raise UsageError(f"config file '{file}' is not UTF-8 text: save it as UTF-8") from error
     except (OSError, ValueError, yaml.YAMLError) as error:
         raise UsageError(f"config file '{file}' cannot be read: {error}") from error
+    except (ArithmeticError, AttributeError, LookupError) as error:  # of PyYAML, for `!!bool maybe`
+        raise UsageError(f"config file '{file}' cannot be read: a value is invalid") from error
     if not isinstance(tree, dict):
         raise UsageError(f"config file '{file}' contains no settings: expected lines `key: value`")
     return tree
+
+
+def _about_syntax(error: yaml.MarkedYAMLError, text: str) -> str:
+    # It is invisible, and reported far from its line.
+    if space := re.search(r"(?m)(^ *|:)\xa0", text):
+        line = text.count("\n", 0, space.start()) + 1
+        return f" in line {line}: replace the non-breaking space with a space"
+    mark = error.problem_mark
+    where = f" in line {mark.line + 1}, column {mark.column + 1}" if mark else ""
+    return f"{where}: {error.problem}"

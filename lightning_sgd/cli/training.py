@@ -4,34 +4,29 @@ from __future__ import annotations
 
 import argparse
 import atexit
-import logging
 import os
 import sys
 import warnings
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
-from functools import partial
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Literal, NoReturn
 
 import lightning.pytorch.demos.boring_classes  # noqa: F401 - lets users name Lightning's demo models
 import torch
-from lightning.pytorch import Callback, LightningModule, Trainer
+from lightning.pytorch import Callback, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint, ProgressBar
 from lightning.pytorch.cli import (
     ArgsType,
     LightningArgumentParser,
     LightningCLI,
-    LRSchedulerTypeUnion,
-    ReduceLROnPlateau,
 )
-from torch.optim import Optimizer
+from lightning.pytorch.utilities import rank_zero_info
 
 from lightning_sgd._inputs.validation import InputError
 from lightning_sgd._lightning.checkpoints import has_weights_only_argument
 from lightning_sgd._lightning.cli import HookedCLI, config_value, subcommand_parser
 from lightning_sgd._lightning.launchers import launched_processes
 from lightning_sgd._lightning.namespaces import is_instance, is_overridden
-from lightning_sgd._run._message import LOGGER
 from lightning_sgd._run.checkpoint_checks import check_checkpoint, is_download
 from lightning_sgd._run.checks import about_folder, about_folders
 from lightning_sgd._run.manifest import is_distributed
@@ -42,11 +37,12 @@ from lightning_sgd.cli.checks import (
     is_missing_checkpoint,
     is_unknown_strategy,
 )
-from lightning_sgd.cli.console import MANY_WORKERS, quiet_console
+from lightning_sgd.cli.config_text import TOO_DEEP, about_size, load_config, loading_with
+from lightning_sgd.cli.console import MANY_WORKERS, Console
 from lightning_sgd.cli.diagnosis import find_misspelling
 from lightning_sgd.cli.errors import UsageError
 from lightning_sgd.cli.failures import diagnose, reject_unsafe_download
-from lightning_sgd.cli.hyperparameters import with_hyperparameters
+from lightning_sgd.cli.hyperparameters import about_replaced, with_hyperparameters
 from lightning_sgd.cli.log_folders import (
     SaveSettings,
     about_config_folder,
@@ -54,18 +50,15 @@ from lightning_sgd.cli.log_folders import (
 )
 from lightning_sgd.cli.messages import one_line, passed_user_code, told_by_constructor
 from lightning_sgd.cli.param_groups import ParamGroupsMixin
+from lightning_sgd.cli.parsers import extend
 from lightning_sgd.cli.restarts import Restarts, guarding_logs
-from lightning_sgd.cli.scheduler_interval import (
-    accept_interval,
-    add_interval_argument,
-    pop_interval,
-)
 from lightning_sgd.cli.settings import (
     check_configs,
     config_files,
+    model_options,
+    name_source,
     peek_settings,
     read_settings,
-    too_deep,
 )
 from lightning_sgd.cli.tables import PredictionFile, about_missing_checkpoint, link_model_to_table
 from lightning_sgd.data import TableDataModule
@@ -85,16 +78,9 @@ class Parser(LightningArgumentParser):
             super().error(message, ex)
         raise UsageError(message) from ex
 
-    def add_class_arguments(
-        self, class_type: Any, nested_key: str | None = None, *args: Any, **kwargs: Any
-    ) -> list[str]:
-        """Add the arguments of a class, and ``interval`` to those of the scheduler in ``lr_scheduler``."""
-        names: list[str] = super().add_class_arguments(class_type, nested_key, *args, **kwargs)
-        # Not for a scheduler inside another object, which jsonargparse instantiates with all of its arguments.
-        is_help = nested_key in {"lr_scheduler", "lr_scheduler.init_args"}
-        if is_help or kwargs.get("instantiate") is False:
-            add_interval_argument(self, class_type, nested_key)
-        return names
+
+class _Refused(BaseException):
+    """Not an ``Exception``, after which the parser would try the value as another type."""
 
 
 class Switch(argparse.Action):
@@ -113,8 +99,7 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
     Differences from LightningCLI:
 
     * every class of this package, of torch and of Lightning is known by its bare name;
-    * ``lr_scheduler.interval``, or else the scheduler's attribute ``interval``, says when the scheduler is stepped;
-    * ``param_groups`` and ``decay_norms_and_biases`` define parameter groups for any optimizer;
+    * it has all that :class:`~lightning_sgd.ParamGroupsMixin` adds;
     * ``fit --test_after_fit true`` ends with a test of the best weights;
     * ``test --use average`` evaluates the average that ``TailAveraging`` has left in a checkpoint;
     * a model's input and output sizes are inferred from a TableDataModule, and ``predict`` writes a CSV file;
@@ -130,11 +115,12 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
     def __init__(self, args: list[str] | None = None) -> None:
         words = sys.argv[1:] if args is None else args
         self._command = words[0] if words else None
-        self._is_quiet = "--verbose" not in words
+        self._words = words
+        self._console = Console(is_quiet="--verbose" not in words)
         command = next((word for word in words if word in self.subcommands()), "fit")
         check_configs(words)
         self._settings = peek_settings(words, command)
-        with ExitStack() as self._console, self._usage_errors():
+        with self._console, self._usage_errors():
             super().__init__(
                 parser_class=Parser,
                 parser_kwargs={"prog": "lightning-sgd", "allow_abbrev": False},
@@ -148,7 +134,7 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
         """Report unusable files as usage errors, and end the ranks that this process has started."""
         try:
             yield
-        except (InputError, UsageError) as error:
+        except (InputError, UsageError, _Refused) as error:
             if hasattr(self, "trainer"):
                 # At exit: once Lightning notices a dead rank, it kills this process, too.
                 for process in launched_processes(self.trainer.strategy):
@@ -163,7 +149,6 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
 
     def _build_parser(self, klass: type, subcommand: str, **kwargs: Any) -> LightningArgumentParser:
         parser = super()._build_parser(klass, subcommand, **kwargs)
-        accept_interval(parser)
         # Lightning has an option of this name for the others, which prints their results.
         if subcommand in {"fit", "predict"}:
             help_text = "Show all messages from Lightning and the plug-ins."
@@ -173,27 +158,27 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
     def add_arguments_to_parser(self, parser: LightningArgumentParser) -> None:
         """Add our own options; every command takes them, so that each can read a config saved by ``fit``."""
         link_model_to_table(parser, self._settings)
-        parser.add_argument(
-            "--test_after_fit",
+        add_option = extend(parser).add_own_option
+        add_option(
+            "test_after_fit",
             type=bool,
             default=False,
             help="Run `test` after `fit`, using the best checkpoint, or the final weights if none was saved.",
         )
-
-        parser.add_argument(
-            "--save_random_states",
+        add_option(
+            "save_random_states",
             type=bool,
             default=True,
             help="Save the RNG states and the position in the epoch, so that a run resumes exactly.",
         )
-        parser.add_argument(
-            "--predictions",
+        add_option(
+            "predictions",
             type=str,
             default="predictions.csv",
             help="CSV file that `predict` writes for a TableDataModule, in the table's original labels and units.",
         )
-        parser.add_argument(
-            "--use",
+        add_option(
+            "use",
             type=Literal["average"] | None,
             default=None,
             help="Set to `average` to evaluate the averaged weights that TailAveraging stored in `ckpt_path`.",
@@ -232,34 +217,37 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
 
     def parse_arguments(self, parser: LightningArgumentParser, args: ArgsType) -> None:
         """Parse the command line, and look for a misspelt name if that fails."""
-        words = args if isinstance(args, list) else sys.argv[1:]
         try:
             super().parse_arguments(parser, args)
         except UsageError as error:
-            raise UsageError(self._explain(str(error), words)) from error
-        except RecursionError:  # in a pipe or an included file, which only the parser reads
-            raise UsageError(too_deep("the config")) from None
-        self._check_names(words)
-        if self._is_quiet:
-            self._console.enter_context(quiet_console())
-        else:
-            self._console.callback(LOGGER.setLevel, LOGGER.level)
-            LOGGER.setLevel(logging.DEBUG)
+            raise UsageError(self._explain(str(error), self._words)) from error
+        except RecursionError:
+            raise UsageError(f"the config {TOO_DEEP}, or includes itself") from None
+        self._check_names(self._words)
+        self._console.begin()
+
+    def _reading_yaml(self) -> AbstractContextManager[None]:
+        return loading_with(self._load_within_limits)
+
+    def _load_within_limits(self, text: str) -> Any:
+        if problem := about_size(text):
+            raise _Refused(f"{name_source(text, self._settings)} {problem}")
+        return load_config(text)
 
     def _read_checkpoint(self) -> None:
         """Load the model's hyperparameters from the checkpoint, except those set on the command line."""
-        prefix = f"{self.config.subcommand}.model"
-        typed = [s.path[-1] for s in self._settings if s.path[0] == "model" and s.source is None]
-        keys = [f"{prefix}.init_args.{name}" for name in typed]
-        kept = {key: self.config[key] for key in keys if key in self.config}
         settings = self.config[self.config.subcommand]
         path = settings.get("ckpt_path")
         is_file = path and os.path.isfile(path)  # noqa: PTH113  # Path.is_file may raise
-        if is_file or is_missing_checkpoint(path) or (path and is_distributed(path)):
-            is_trusted = settings.get("weights_only") is False
-            self.config = with_hyperparameters(self.parser, self.config, is_trusted=is_trusted)
-        for key, value in kept.items():
-            self.config[key] = value
+        if not (is_file or is_missing_checkpoint(path) or (path and is_distributed(path))):
+            return
+        is_trusted = settings.get("weights_only") is False
+        options = model_options(self._words)
+        with self._reading_yaml():
+            self.config = with_hyperparameters(self, options, is_trusted=is_trusted)
+        model = self.config[self.config.subcommand].model
+        if message := about_replaced(settings.model, model, self._settings):
+            rank_zero_info(message)
 
     def _explain(self, message: str, words: list[str]) -> str:
         command = next((word for word in words if word in self.subcommands()), "fit")
@@ -289,8 +277,8 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
             if message := told_by_constructor(error):
                 raise UsageError(message) from error
             raise
-        if self._is_quiet and _is_ours(self.datamodule):
-            warnings.filterwarnings("ignore", MANY_WORKERS)  # ends with the quiet console
+        if _is_ours(self.datamodule):
+            self._console.ignore(MANY_WORKERS)
 
     def _execute(self, subcommand: str) -> None:
         """Run the subcommand, reporting validation errors before the first batch as usage errors."""
@@ -324,29 +312,6 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
         if weights_only is None and path and is_download(path):
             weights_only = True
         return {"ckpt_path": path, "weights_only": weights_only}
-
-    def _hand_over(self) -> Callable[..., Any]:
-        interval = pop_interval(config_value(self, "lr_scheduler", instantiated=True))
-        return partial(self.configure_optimizers, interval=interval)
-
-    @staticmethod
-    def configure_optimizers(
-        lightning_module: LightningModule,  # noqa: ARG004 - the signature is LightningCLI's
-        optimizer: Optimizer,
-        lr_scheduler: LRSchedulerTypeUnion | None = None,
-        *,
-        interval: str | None = None,
-    ) -> Any:
-        """Hand optimizer and scheduler to Lightning, with the interval that the config or the scheduler asks for."""
-        if lr_scheduler is None:
-            return optimizer
-        settings = {
-            "scheduler": lr_scheduler,
-            "interval": interval or getattr(lr_scheduler, "interval", "epoch"),
-        }
-        if is_instance(lr_scheduler, ReduceLROnPlateau):
-            settings["monitor"] = lr_scheduler.monitor
-        return {"optimizer": optimizer, "lr_scheduler": settings}
 
     def before_fit(self) -> None:
         """Check before training that ``--test_after_fit`` will be able to run."""

@@ -2,5 +2,6 @@
 
 from lightning_sgd.lr_schedulers.biased_sgd import BiasedSGDLR
 from lightning_sgd.lr_schedulers.diminishing import DiminishingLR
+from lightning_sgd.lr_schedulers.warmup_cosine import WarmupCosineLR
 
-__all__ = ["BiasedSGDLR", "DiminishingLR"]
+__all__ = ["BiasedSGDLR", "DiminishingLR", "WarmupCosineLR"]

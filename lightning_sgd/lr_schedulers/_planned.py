@@ -1,4 +1,4 @@
-"""Base class for schedulers that set an absolute learning rate."""
+"""Base class for schedulers that count optimizer steps."""
 
 from __future__ import annotations
 
@@ -14,10 +14,11 @@ from lightning_sgd._inputs.validation import expect, warn_outside_intended_use
 
 
 class PlannedLR(LRScheduler):
-    """A scheduler that sets absolute learning rates instead of scaling the optimizer's.
+    """A scheduler that plans one number per optimizer step, from which the groups get their learning rates.
 
-    The optimizer's ``lr`` only determines the ratios between parameter groups: the group with the largest value gets
-    the planned rate. External factors, such as those of a second scheduler in ``ChainedScheduler``, are preserved.
+    By default the optimizer's ``lr`` only determines the ratios between parameter groups: the group with the largest
+    value gets the planned rate. External factors, such as those of a second scheduler in ``ChainedScheduler``, are
+    preserved.
 
     Subclasses compute the next learning rate in :meth:`plan` and reset their state in :meth:`begin`.
 
@@ -81,8 +82,8 @@ class PlannedLR(LRScheduler):
         self._calls_itself = True
         warn_outside_intended_use(
             f"{type(self).__name__} was not called within {self._num_steps_since_call + 1} optimizer steps and "
-            "will step itself from now on. Set `interval: step` in the scheduler config, or set "
-            "`num_steps_per_call` if it is called less often."
+            "will step itself from now on. Set `interval: step` in the scheduler config, as `ParamGroupsMixin` "
+            "does in a LightningCLI, or set `num_steps_per_call` if it is called less often."
         )
         self._move_on()
 
@@ -169,12 +170,28 @@ class PlannedLR(LRScheduler):
             if not self._is_initial:
                 self._last_lr.append(group["lr"])
 
-    def _shared_out(self, step_size: float) -> list[float | Tensor]:
+    def _plan_again(self) -> None:
+        """Replace the present learning rates after the plan has changed."""
+        groups = self.optimizer.param_groups
+        # Otherwise the optimizer's state is still to be loaded, or the next call has a factor to find.
+        if [float(group["lr"]) for group in groups] != [float(lr) for lr in self._last_lr]:
+            return
+        self._last_lr = self._shared_out(self.plan())
+        for index, group in enumerate(groups):
+            if isinstance(group["lr"], Tensor):
+                self._last_lr[index] = group["lr"].fill_(self._last_lr[index]).clone()
+            else:
+                group["lr"] = self._last_lr[index]
+
+    def _scales(self) -> list[float]:
+        """Return the learning rate of each group for a plan of 1."""
         base_lrs = [float(lr) for lr in self.base_lrs]
         largest = max(base_lrs)
-        shares = [lr / largest if largest > 0 else 1.0 for lr in base_lrs]
-        pairs = zip(shares, self._factors, strict=True)
-        return [step_size * share * factor for share, factor in pairs]
+        return [lr / largest if largest > 0 else 1.0 for lr in base_lrs]
+
+    def _shared_out(self, planned: float) -> list[float | Tensor]:
+        pairs = zip(self._scales(), self._factors, strict=True)
+        return [planned * scale * factor for scale, factor in pairs]
 
 
 def _ratio(now: float, before: float) -> float:

@@ -16,6 +16,7 @@ import yaml
 
 from lightning_sgd._inputs.validation import InputError
 from lightning_sgd._lightning.cli import subcommand_parser
+from lightning_sgd.cli.config_text import load_config
 from lightning_sgd.cli.errors import UsageError
 from lightning_sgd.cli.settings import check_configs
 from lightning_sgd.cli.training import Preview
@@ -43,7 +44,7 @@ class _Parsed(Preview):
             if isinstance(value, jsonargparse.typing.Path):
                 settings[key] = type(value)(value.absolute)
         # Keep nulls. The name of that argument depends on the version of jsonargparse.
-        config: Config = _load(subcommand_parser(self, "fit").dump(settings, "yaml", False))
+        config: Config = load_config(subcommand_parser(self, "fit").dump(settings, "yaml", False))
         return config
 
 
@@ -71,13 +72,9 @@ def read_mapping(path: Path, *, checks_commas: bool = False) -> Config:
         raise InputError(str(error)) from error
     if checks_commas:
         _reject_decimal_commas(yaml.compose(text, yaml.SafeLoader), text, path)
-    if not isinstance(content := _load(text), dict):
+    if not isinstance(content := load_config(text), dict):
         raise InputError(f"expected keys and values in '{path}', got only keys")
     return content
-
-
-def _load(text: str) -> Any:
-    return jsonargparse.get_loader("yaml")(text)  # in which 1e-3 is a number
 
 
 def _reject_decimal_commas(node: yaml.Node, text: str, path: Path) -> None:

@@ -166,7 +166,7 @@ def test_scan_runs_the_hooks_and_reads_model_outputs(tmp_path, capsys):
     module.model.classifier[1].bias.data[2] = 1000
     torch.save(module.state_dict(), tmp_path / "weights.pt")
     (tmp_path / "config.yaml").write_text(f"model:\n  class_path: {__name__}.Hooked\n")
-    scan(str(tmp_path / "config.yaml"), str(tmp_path / "weights.pt"))
+    scan([str(tmp_path / "config.yaml")], str(tmp_path / "weights.pt"))
     assert "100% of its predictions for noise images are class 2" in capsys.readouterr().out
 
 

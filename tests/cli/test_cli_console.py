@@ -9,7 +9,7 @@ import pytest
 from lightning.pytorch.utilities import rank_zero_info
 
 from lightning_sgd._run.preflight import HEADING
-from lightning_sgd.cli.console import END_HEADING, quiet_console
+from lightning_sgd.cli.console import END_HEADING, Console
 
 NOISE = "available: False", "Tip:", "Seed set", "values go to", "  ok ", "Measurements took"
 # The last is idle on one rank, so it warns instead of printing a start line, but it has an overhead to report.
@@ -41,7 +41,8 @@ def test_verbose_shows_all(fit, said):
 
 
 def test_what_a_user_can_act_on_stays(said):
-    with quiet_console():
+    with Console(is_quiet=True) as console:
+        console.begin()
         rank_zero_info("GPU available: False, used: False")
         rank_zero_info("GPU available: True (cuda), used: True")
         rank_zero_info("`Trainer.fit` stopped: `max_epochs=1` reached.")

@@ -354,7 +354,7 @@ def test_a_config_whose_aliases_expand_without_limit_is_refused(doctor, tmp_path
     file.write_text("\n".join(["a0: &a0 [x]", *levels]))
     found, code = doctor("--config", file)
     assert found["config"][0] == "problem"
-    assert "write out its aliases" in found["config"][1]
+    assert "after expanding its aliases" in found["config"][1]
     assert code == 1
 
 
@@ -451,7 +451,8 @@ def test_a_config_with_a_value_that_cannot_be_made_is_a_problem(doctor, tmp_path
     file = tmp_path / "config.yaml"
     file.write_text(text)
     found, code = doctor("--config", file)
-    assert found["config"] == ("problem", f"'{file}' is not valid YAML")
+    assert found["config"][0] == "problem"
+    assert found["config"][1].startswith(f"config file '{file}' cannot be read: ")
     assert code == 1
 
 
@@ -463,7 +464,7 @@ def test_a_config_that_is_no_text_is_a_problem(doctor, tmp_path, content):
     file.write_bytes(content)
     found, code = doctor("--config", file)
     assert found["config"][0] == "problem"
-    assert found["config"][1] == f"'{file}' is not UTF-8 text: save it as UTF-8"
+    assert found["config"][1] == f"config file '{file}' is not UTF-8 text: save it as UTF-8"
     assert code == 1
 
 

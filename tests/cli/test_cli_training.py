@@ -51,7 +51,7 @@ def test_without_a_checkpoint_the_last_weights_are_tested(fit):
 def test_nothing_is_tested_unless_asked_for(fit):
     fit("--trainer.max_epochs", "1", *LOG)
     assert logged("test/w") == []
-    assert config()["test_after_fit"] is False
+    assert "test_after_fit" not in config()
 
 
 @pytest.mark.parametrize(

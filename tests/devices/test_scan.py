@@ -42,7 +42,7 @@ def test_the_scores_equal_those_on_the_cpu(tmp_path, device):
 
     def scores(place):
         SEEN.clear()
-        scan(str(config), str(tmp_path / "model.pt"), device=str(place))
+        scan([str(config)], str(tmp_path / "model.pt"), device=str(place))
         assert {torch.device(place).type} == SEEN
         with (tmp_path / "scan_triggers.csv").open(encoding="utf-8") as table:
             return [float(row["score"]) for row in csv.DictReader(table)]

@@ -1,4 +1,4 @@
-"""The learning-rate schedulers of the catalogue."""
+"""The learning-rate schedulers of the catalogue, and the warm-up, which belongs to no method."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import pytest
 from support.settings import SETTINGS
 
 import lightning_sgd
-from lightning_sgd.catalogue import plugins
+from lightning_sgd.catalogue import Plugin, plugins
 
 
 def pytest_generate_tests(metafunc):
     if "plugin" in metafunc.fixturenames:
-        schedulers = list(plugins("lr_scheduler"))
+        schedulers = [*plugins("lr_scheduler"), Plugin(name="WarmupCosineLR", kind="lr_scheduler")]
         metafunc.parametrize("plugin", schedulers, ids=[plugin.name for plugin in schedulers])
 
 

@@ -65,6 +65,7 @@ SETTINGS = {
     "HogwildStrategy": {"lockstep": True},
     "CommunicationMonitor": {"every_n_steps": 1, "max_overhead": 1.0},
     "DiminishingLR": {"mu": 0.5, "L": 1.0},
+    "WarmupCosineLR": {"warmup_steps": 3, "total_steps": 40, "final_fraction": 0.1},
     "BiasedSGDLR": {"problem": PROBLEM, "U0": 1.0, "delta": 0.01, "c": 0.01},
     "GradientErrorMonitor": {
         "compressor": "int8",
