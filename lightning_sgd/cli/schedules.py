@@ -84,7 +84,9 @@ class Schedule:
         default = getattr(scheduler, "interval", self.interval_by_length)
         if default not in ("step", "epoch"):
             default = "epoch"
-        interval = _interval_so_far(trainer) or default
+        # One of ours has stepped itself, if Lightning has called it once per epoch.
+        counts_steps = getattr(scheduler, "num_steps_per_call", None) == 1
+        interval = default if counts_steps else _interval_so_far(trainer) or default
         _set_interval(trainer, interval)
         if interval == "step" and isinstance(scheduler, OneCycleLR):
             _expect_enough_steps(trainer, scheduler)

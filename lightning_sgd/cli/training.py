@@ -79,7 +79,7 @@ class Parser(LightningArgumentParser):
         raise UsageError(message) from ex
 
 
-class _Refused(BaseException):
+class _TooLarge(BaseException):
     """Not an ``Exception``, after which the parser would try the value as another type."""
 
 
@@ -134,7 +134,10 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
         """Report unusable files as usage errors, and end the ranks that this process has started."""
         try:
             yield
-        except (InputError, UsageError, _Refused) as error:
+        except _TooLarge as error:  # named here, since the parser changes the working directory
+            text, problem = error.args
+            raise UsageError(f"{name_source(text, self._settings)} {problem}") from None
+        except (InputError, UsageError) as error:
             if hasattr(self, "trainer"):
                 # At exit: once Lightning notices a dead rank, it kills this process, too.
                 for process in launched_processes(self.trainer.strategy):
@@ -231,7 +234,7 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
 
     def _load_within_limits(self, text: str) -> Any:
         if problem := about_size(text):
-            raise _Refused(f"{name_source(text, self._settings)} {problem}")
+            raise _TooLarge(text, problem)
         return load_config(text)
 
     def _read_checkpoint(self) -> None:

@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from lightning_sgd._inputs.validation import expect, warn_outside_intended_use
+from lightning_sgd.optimizers._overrides import restore
 
 
 class PlannedLR(LRScheduler):
@@ -51,21 +52,7 @@ class PlannedLR(LRScheduler):
         self._was_called = self._calls_itself = False
         self._num_beginnings = 0
         super().__init__(optimizer, last_epoch)
-        # Weakly, because the optimizer may live longer than a schedule that was replaced.
-        own = ref(self)
-
-        def before_step(*_: Any) -> None:
-            if (schedule := own()) is not None and schedule._is_forgotten:
-                schedule._begin_to_call_itself()
-
-        def after_step(*_: Any) -> None:
-            if (schedule := own()) is not None:
-                schedule._num_steps_since_call += 1
-                if schedule._calls_itself and schedule._is_due:
-                    schedule._move_on()
-
-        optimizer.register_step_pre_hook(before_step)
-        optimizer.register_step_post_hook(after_step)
+        _StepHooks(self, optimizer)
 
     @property
     def _is_due(self) -> bool:
@@ -192,6 +179,36 @@ class PlannedLR(LRScheduler):
     def _shared_out(self, planned: float) -> list[float | Tensor]:
         pairs = zip(self._scales(), self._factors, strict=True)
         return [planned * scale * factor for scale, factor in pairs]
+
+
+class _StepHooks:
+    """Count the steps of an optimizer for a schedule, and step the schedule if nothing else does."""
+
+    def __init__(self, schedule: PlannedLR, optimizer: Optimizer) -> None:
+        # Weakly, because the optimizer may live longer than a schedule that was replaced.
+        self._schedule = ref(schedule)
+        optimizer.register_step_pre_hook(self._before_step)
+        self._handle = optimizer.register_step_post_hook(self._after_step)
+
+    def _before_step(self, *_: Any) -> None:
+        schedule = self._schedule()
+        if schedule is None:
+            return
+        if schedule._is_forgotten:
+            schedule._begin_to_call_itself()
+        if schedule._calls_itself:
+            # As the last hook, after those that take back their changes to the groups.
+            hooks: Any = self._handle.hooks_dict_ref()
+            hooks.move_to_end(self._handle.id)
+
+    def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
+        schedule = self._schedule()
+        if schedule is None:
+            return
+        schedule._num_steps_since_call += 1
+        if schedule._calls_itself and schedule._is_due:
+            restore(optimizer)  # a strategy's factor for this step would pass for a lasting one
+            schedule._move_on()
 
 
 def _ratio(now: float, before: float) -> float:

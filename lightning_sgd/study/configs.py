@@ -13,6 +13,7 @@ from typing import Any, TypeAlias
 
 import jsonargparse.typing
 import yaml
+from lightning.pytorch.cli import LightningArgumentParser
 
 from lightning_sgd._inputs.validation import InputError
 from lightning_sgd._lightning.cli import subcommand_parser
@@ -43,8 +44,10 @@ class _Parsed(Preview):
         for key, value in list(settings.items()):
             if isinstance(value, jsonargparse.typing.Path):
                 settings[key] = type(value)(value.absolute)
-        # Keep nulls. The name of that argument depends on the version of jsonargparse.
-        config: Config = load_config(subcommand_parser(self, "fit").dump(settings, "yaml", False))
+        # Runs are named by this, so it keeps the unused options that our parser would omit, and nulls. The name of
+        # that argument depends on the version of jsonargparse.
+        parser = subcommand_parser(self, "fit")
+        config: Config = load_config(LightningArgumentParser.dump(parser, settings, "yaml", False))
         return config
 
 

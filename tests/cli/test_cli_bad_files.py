@@ -7,15 +7,18 @@ from fractions import Fraction
 from itertools import cycle
 from pathlib import Path
 
+import jsonargparse
 import pytest
 import torch
+import yaml
 from lightning.fabric.utilities.cloud_io import get_filesystem
 from support.bad_files import CAUSES, make_read_only, write_bad_checkpoints
 
 from lightning_sgd import DigitsClassifier
 from lightning_sgd.cli import entry
+from lightning_sgd.cli.config_text import MAX_DEPTH
 from lightning_sgd.cli.errors import UsageError
-from lightning_sgd.cli.settings import MAX_DEPTH, check_configs
+from lightning_sgd.cli.settings import check_configs
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
@@ -101,12 +104,14 @@ def test_tensors_are_read_once(command, monkeypatch):
 
 @pytest.mark.drill
 @pytest.mark.ranks
-def test_forked_ranks_give_one_message(complaint, caplog):
+@pytest.mark.parametrize("method", ["spawn", pytest.param("fork", marks=pytest.mark.full_matrix)])
+def test_started_ranks_give_one_message(complaint, caplog, method):
+    """They get this far only with the optimizer of the config."""
     # torch logs that it terminates the slower rank, and 2.16 does so on the stream that pytest captures.
     caplog.set_level("ERROR", "torch.multiprocessing.spawn")
     Path("checkpoints").mkdir()
     Path("checkpoints/last.ckpt").touch()
-    ranks = ("--trainer.devices=2", "--trainer.strategy=ddp_fork")
+    ranks = ("--trainer.devices=2", f"--trainer.strategy=ddp_{method}")
     assert "last.ckpt, which is empty" in complaint("fit", *RUN, *ranks, "--ckpt_path=last")
 
 
@@ -154,9 +159,60 @@ def test_yaml_that_is_nested_too_deeply(complaint):
     for text, option in ((f"a: {brackets}", "--config"), (aliases, "-c"), (aliases, "--model")):
         Path("a.yaml").write_text(text)
         line = complaint("fit", option, "a.yaml")
-        assert line.startswith("config file 'a.yaml', line ")
-        assert "more than 64 levels" in line
-    assert complaint("fit", "--model", brackets).startswith("option '--model', line 1, is nested")
+        assert line.startswith("config file 'a.yaml' is nested more than 64 levels deep in line ")
+    assert complaint("fit", "--model", brackets).startswith("option '--model' is nested")
+
+
+BOMB = "[&a0 [x, x]" + "".join(f", &a{i + 1} [*a{i}, *a{i}]" for i in range(40)) + "]"
+
+
+@pytest.mark.parametrize(
+    ("words", "source"),
+    [
+        (["--config", "folder/main.yaml"], "config file 'folder/part.yaml'"),
+        (["--model", "folder/part.yaml"], "config file 'folder/part.yaml'"),
+        (["--config", "folder/far.yaml"], "the YAML that begins with 'class_path: Descent init"),
+        (["--config", f"{{model: {BOMB}}}"], "option '--config'"),
+        (["--model", "Descent", "--model.target", BOMB], "option '--model.target'"),
+        (["--trainer.devices", f"['{BOMB}']"], "option '--trainer.devices'"),
+    ],
+)
+def test_aliases_are_limited_wherever_they_stand(complaint, words, source):
+    Path("folder").mkdir()
+    Path("folder/part.yaml").write_text(f"class_path: Descent\ninit_args: {{target: {BOMB}}}")
+    Path("folder/main.yaml").write_text("model: part.yaml")
+    Path("folder/far.yaml").write_text("trainer: trainer.yaml")
+    Path("folder/trainer.yaml").write_text("callbacks: part.yaml")
+    loader = jsonargparse.get_loader("yaml")
+    line = complaint("fit", *words)
+    assert line.startswith(source)
+    assert line.endswith("has more than 100000 values after expanding its aliases (*)")
+    assert jsonargparse.get_loader("yaml") is loader
+
+
+def test_durations_and_empty_arguments_mean_what_they_say(command, capsys):
+    Path("a.yaml").write_text(
+        """
+        model: {class_path: Descent, init_args: {target: 1:30}}  # 1:00:00 in ü
+        trainer:
+          max_time: 1:02:03:04
+          strategy: strategy.yaml
+          callbacks:
+            - class_path: Witness
+              init_args:
+                # patience: 3
+        """,
+        encoding="utf-8",
+    )
+    Path("strategy.yaml").write_text("class_path: LocalSGDStrategy\ninit_args:\n  timeout: 1:00:00")
+    with pytest.raises(SystemExit) as stop:
+        command("fit", "--config=a.yaml", "--print_config")
+    assert stop.value.code == 0
+    printed = yaml.safe_load(capsys.readouterr().out)
+    assert printed["trainer"]["strategy"]["init_args"]["timeout"] == "1:00:00"
+    assert printed["trainer"]["max_time"] == "1:02:03:04"
+    assert printed["trainer"]["callbacks"][0]["init_args"] == {"patience": 0}
+    assert printed["model"]["init_args"]["target"] == 90
 
 
 def test_a_non_breaking_space_is_named(complaint):

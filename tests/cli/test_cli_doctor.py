@@ -267,11 +267,22 @@ def test_a_plugin_that_is_rejected_or_has_no_effect_is_not_ok(doctor, config, na
     assert any(said in text for level, text in found.values() if level != "ok"), found
 
 
+def test_all_configs_are_read_in_their_order(doctor, config):
+    file = config(trainer={"strategy": "nothing"})
+    overlay = "{trainer: {strategy: auto}}"
+    found, code = doctor("--config", file, "-c", overlay)
+    assert found["config"] == ("ok", f"{file} with {overlay} builds a DigitsClassifier")
+    assert code == 0
+    found, code = doctor("--config", overlay, "--config", file)
+    assert "unknown strategy 'nothing'" in found["config"][1]
+
+
 @pytest.mark.ranks
 @pytest.mark.usefixtures("warm_subprocesses")
 def test_the_dry_run_finds_what_only_several_ranks_reject(doctor, config):
-    trainer = {"devices": 2, "strategy": "sharded_step_fork", "callbacks": ["GradientErrorMonitor"]}
-    found, code = doctor("--config", config(trainer=trainer))
+    trainer = {"devices": 2, "strategy": "sharded_step_fork"}
+    overlay = "{trainer: {callbacks: [GradientErrorMonitor]}}"
+    found, code = doctor("--config", config(trainer=trainer), "--config", overlay)
     assert found["dry run"][0] == "problem"
     assert "full gradients for GradientErrorMonitor" in found["dry run"][1]
     assert code == 1

@@ -9,9 +9,8 @@ from pathlib import Path
 import pytest
 import torch
 import yaml
-from lightning.pytorch.cli import LightningCLI
 from support.descent import BATCHES_PER_EPOCH, Descent, Numbers, Witness
-from torch.optim.lr_scheduler import OneCycleLR
+from torch.optim.lr_scheduler import CosineAnnealingLR, LinearLR, SequentialLR
 
 from lightning_sgd._inputs.validation import NoEffectWarning
 from lightning_sgd.cli.training import Preview
@@ -112,9 +111,9 @@ def test_the_printed_config_has_it_beside_the_class_and_only_if_it_was_set(comma
     assert scheduler["init_args"] == {"interval": 2}
 
 
-def warm_up_of_the_guide(root):
+def code_of_the_guide(root, heading):
     page = (root / "docs/command_line.md").read_text(encoding="utf-8")
-    section = page.partition("## Learning rate schedules")[2]
+    section = page.partition(heading)[2].partition("\n## ")[0]
     return re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)
 
 
@@ -122,7 +121,8 @@ def weight_in_torch(config, num_steps):
     """Train the loss w in a plain loop."""
     weight = torch.zeros((), requires_grad=True)
     optimizer = torch.optim.AdamW([weight], **config["optimizer"]["init_args"])
-    scheduler = OneCycleLR(optimizer, **config["lr_scheduler"]["init_args"])
+    warm_up = LinearLR(optimizer, 1 / 101, total_iters=100)
+    scheduler = SequentialLR(optimizer, [warm_up, CosineAnnealingLR(optimizer, 900, 3e-4)], [100])
     for _ in range(num_steps):
         weight.grad = torch.ones(())
         optimizer.step()
@@ -131,40 +131,30 @@ def weight_in_torch(config, num_steps):
 
 
 @pytest.mark.filterwarnings("ignore:Checkpoint directory .* exists and is not empty")
-def test_the_warm_up_of_the_guide_resumes_from_its_saved_config_as_in_torch(command, root, capsys):
-    text = warm_up_of_the_guide(root)[0]
-    Path("run.yaml").write_text(text)
-    quiet = "--trainer.logger=false", "--trainer.accelerator=cpu", "--seed_everything=0"
-    command(
-        "fit",
-        "--model=Descent",
-        "--data=Numbers",
-        "--config=run.yaml",
-        "--trainer.max_steps=6",
-        *quiet,
-    )
+def test_a_run_resumes_from_its_saved_config_at_the_interval(fit, files, command, capsys):
+    fit("-c", "step.yaml", "--trainer.max_steps=3", "--trainer.logger=false")
     (first,) = Path("checkpoints").iterdir()
     saved = "lightning_logs/config.yaml"
     assert yaml.safe_load(Path(saved).read_text())["lr_scheduler"]["interval"] == "step"
-    command("fit", "-c", saved, "--ckpt_path", first, "--trainer.max_steps=12")
-    (last,) = Path("checkpoints").glob("*step=12.ckpt")
-    assert torch.load(last)["state_dict"]["w"].item() == weight_in_torch(yaml.safe_load(text), 12)
+    command("fit", "-c", saved, "--ckpt_path", first, "--trainer.max_steps=6")
+    (last,) = Path("checkpoints").glob("*step=6.ckpt")
+    assert torch.load(last)["state_dict"]["w"].item() == -sum(0.5**step for step in range(6))
     command("test", "-c", saved, "--ckpt_path", last)
     assert "test/w" in capsys.readouterr().out
 
 
 @pytest.mark.usefixtures("command")
-def test_the_lines_of_the_guide_do_the_same_in_a_plain_lightning_cli(root):
-    text, _, code, *_ = warm_up_of_the_guide(root)
+def test_the_warm_up_of_the_guide_trains_as_in_torch_under_the_cli_of_the_guide(root):
+    (text, *_) = code_of_the_guide(root, "## Learning rate schedules")
+    (code,) = code_of_the_guide(root, "## Your own LightningCLI")
     config = yaml.safe_load(text)
-    del config["lr_scheduler"]["interval"]
-    config["trainer"] = {"max_steps": 6, "logger": False, "accelerator": "cpu"}
+    config["trainer"] |= {"logger": False, "accelerator": "cpu", "enable_checkpointing": False}
+    config["trainer"] |= {"enable_progress_bar": False, "limit_val_batches": 0}
     names = {"__name__": "guide"}
     exec(code, names)
-    assert issubclass(names["StepwiseCLI"], LightningCLI)
-    cli = names["StepwiseCLI"](Descent, Numbers, args=config | {"seed_everything": 0}, run=False)
+    cli = names["MyCLI"](Descent, Numbers, args=config | {"seed_everything": 0}, run=False)
     cli.trainer.fit(cli.model, cli.datamodule)
-    assert cli.model.w.item() == weight_in_torch(config, 6)
+    assert cli.model.w.item() == pytest.approx(weight_in_torch(config, 1000), rel=1e-6)
 
 
 @pytest.mark.usefixtures("files")

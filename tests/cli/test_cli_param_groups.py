@@ -199,17 +199,19 @@ class Words(LightningModule):
         self.embed, self.backbone = torch.nn.Embedding(9, 4), torch.nn.Linear(4, 4)
         self.head = torch.nn.Linear(4, 9)
 
+    def training_step(self, batch):
+        return self.head(self.backbone(self.embed(batch))).sum()
 
-@pytest.mark.usefixtures("verbose")
+
 def test_the_page_shows_what_its_lines_do(build, root, tmp_path, caplog):
     page = (root / "docs" / "command_line.md").read_text().partition("## Parameter groups")[2]
     lines, told = (page.split(f"```{kind}\n", 1)[1].split("```", 1)[0] for kind in ("yaml", "text"))
     (tmp_path / "page.yaml").write_text(lines)
-    cli = build(f"--config={tmp_path / 'page.yaml'}", model=Words)
-    cli.model.trainer = cli.trainer
+    quiet = ["--trainer.enable_checkpointing=false", f"--trainer.default_root_dir={tmp_path}"]
+    cli = build(f"--config={tmp_path / 'page.yaml'}", "--trainer.max_steps=1", *quiet, model=Words)
     caplog.set_level(logging.INFO, "lightning.pytorch.utilities.rank_zero")
-    cli.model.configure_optimizers()
-    assert caplog.messages[-1] == " ".join(told.split())
+    cli.trainer.fit(cli.model, torch.utils.data.DataLoader([0]))
+    assert told.rstrip() in caplog.messages
 
 
 @pytest.mark.parametrize(
