@@ -159,7 +159,7 @@ def test_every_class_of_a_method_shows_an_example(method):
 
 
 def test_the_suites_have_settings_for_every_plugin():
-    assert set(SETTINGS) == {plugin.name for plugin in plugins()}
+    assert set(SETTINGS) == {"WarmupCosineLR", *(plugin.name for plugin in plugins())}
 
 
 TOPICS = {

@@ -42,24 +42,27 @@ class OptimizerMessage:
 
     def announce(self, trainer: Trainer) -> None:
         """Print the groups, and after a checkpoint the learning rates, if there is anything to say."""
-        name = type(self._optimizer).__name__
         if trainer.ckpt_path is None:
-            sentence = f"{name} has {len(self._groups)} groups:"
-            groups = self._groups
-        else:
-            sentence = f"{name} resumes with {len(self._groups)} groups:"
-            groups = self._restored_groups()
-        if groups:
-            lines = [f"{_describe(group)};" for group in groups]
-            lines[-1] = f"{lines[-1][:-1]}."
-            Run.of(trainer).announce_start(Instance("param_groups"), sentence, lines=lines)
-        if trainer.ckpt_path is None:
+            self._announce_groups(trainer, "has", self._groups)
             return
-        if not groups:
+        if self._groups:
+            self._announce_groups(trainer, "resumes with", self._restored_groups())
+        else:
             rate = _show(self._optimizer.param_groups[0].get("lr"))
-            say_at_start(f"optimizer: {name} resumes with lr {rate}.")
+            say_at_start(f"optimizer: {type(self._optimizer).__name__} resumes with lr {rate}.")
         if replaced := self._replaced_settings():
             say_at_start(about_overridden(replaced))
+
+    def _announce_groups(
+        self, trainer: Trainer, verb: str, groups: Sequence[Mapping[str, Any]]
+    ) -> None:
+        if not groups:
+            return
+        count = "1 group" if len(groups) == 1 else f"{len(groups)} groups"
+        sentence = f"{type(self._optimizer).__name__} {verb} {count}:"
+        *others, last = map(_describe, groups)
+        lines = [*(f"{line};" for line in others), f"{last}."]
+        Run.of(trainer).announce_start(Instance("param_groups"), sentence, lines=lines)
 
     def _restored_groups(self) -> list[dict[str, Any]]:
         restored = []
