@@ -91,9 +91,17 @@ def config_files(words: Sequence[str]) -> list[Path]:
 
 
 def model_options(words: Sequence[str]) -> list[str]:
-    """Return the options that set the model or one of its arguments, each as one word."""
-    options = _options(words)
-    return [f"{name}={value}" for name, value in options if name.partition(".")[0] == "--model"]
+    """Return the options that set the model or one of its arguments, for the parser to read them again."""
+    options = []
+    for name, value in _options(words):
+        if name.partition(".")[0] == "--model":
+            with suppress(OSError):  # an inline value may be too long for a file name
+                if Path(value).is_fifo():
+                    raise UsageError(
+                        f"option '{name}' is a pipe: beside '--ckpt_path', give a file"
+                    )
+            options.append(f"{name}={value}")
+    return options
 
 
 def check_configs(words: Sequence[str]) -> None:

@@ -114,6 +114,10 @@ class PlannedLR(LRScheduler):
         }
         return {key: value for key, value in super().state_dict().items() if key not in passing}
 
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Restore :meth:`state_dict`, also in a schedule that has run on, as it does in a trial of the Tuner."""
+        super().load_state_dict({"_num_steps_since_call": 0, "_calls_itself": False} | state_dict)
+
     @abstractmethod
     def plan(self) -> float:
         """Return the next learning rate. ``last_epoch`` is the number of :meth:`step` calls so far."""

@@ -120,7 +120,9 @@ class WarmupCosineLR(PlannedLR):
     def plan(self) -> float:
         """Return the fraction of each group's learning rate for the next step."""
         step = self.last_epoch * self.num_steps_per_call
-        if step == self.total_steps + 1 and self.final_fraction == 0:
+        # One without a decay is yet to be extended: the Tuner's trials precede that.
+        has_decay = self.total_steps > max(self.warmup_steps, 1)
+        if has_decay and step == self.total_steps + 1 and self.final_fraction == 0:
             warn_no_effect(
                 f"WarmupCosineLR has ended after {self.total_steps} steps, so training goes on at a learning rate "
                 "of 0. Raise `total_steps` or `final_fraction`."

@@ -175,6 +175,16 @@ def test_the_warm_up_resumes_exactly_and_grows_with_the_run(train):
     assert train(*words, "--ckpt_path=saved/step=12.ckpt", "--trainer.max_epochs=6") == longer[12:]
 
 
+@pytest.mark.filterwarnings("ignore:.*will step itself")
+def test_the_trial_of_a_finder_leaves_the_warm_up_as_it_was(train):
+    words = scheduler(WarmupCosineLR, warmup_steps=2), FOUR_EPOCHS
+    finder = "{update_attr: false, num_training_steps: 30, early_stop_threshold: null}"
+    trial = f"--trainer.callbacks+={{class_path: LearningRateFinder, init_args: {finder}}}"
+    expected = in_torch(WarmupCosineLR, "step", warmup_steps=2, total_steps=NUM_STEPS)
+    assert train(*words, trial) == expected
+    assert "_calls_itself" not in torch.load("saved/step=12.ckpt")["lr_schedulers"][0]
+
+
 def test_a_run_may_be_shorter_than_its_warm_up(train):
     rates = train(scheduler(WarmupCosineLR, warmup_steps=99), "--trainer.max_steps=2")
     assert rates == pytest.approx([0.001, 0.002])
