@@ -82,13 +82,11 @@ class Schedule:
         if not self.has_default:
             return ""
         default = getattr(scheduler, "interval", self.interval_by_length)
-        if default not in ("step", "epoch"):
+        if default != "step":
             default = "epoch"
-        # One of ours has stepped itself, if Lightning has called it once per epoch.
-        counts_steps = getattr(scheduler, "num_steps_per_call", None) == 1
-        interval = default if counts_steps else _interval_so_far(trainer) or default
-        _set_interval(trainer, interval)
-        if interval == "step" and isinstance(scheduler, OneCycleLR):
+        interval = _interval_so_far(trainer, scheduler) or default
+        if interval == "step":  # `epoch` is Lightning's default, which a callback may have changed
+            _set_interval(trainer, interval)
             _expect_enough_steps(trainer, scheduler)
         stepped = f"{type(scheduler).__name__} is stepped every {interval}"
         if interval != default:
@@ -111,8 +109,10 @@ def _set_interval(trainer: Trainer, interval: str) -> None:
         config.interval = interval
 
 
-def _interval_so_far(trainer: Trainer) -> str | None:
+def _interval_so_far(trainer: Trainer, scheduler: object) -> str | None:
     """Tell from Lightning's counters how a resumed run has stepped its scheduler; ``None`` if they cannot tell."""
+    if getattr(scheduler, "num_steps_per_call", None) == 1:  # it may have stepped itself
+        return None
     num_calls = trainer.fit_loop.epoch_loop.scheduler_progress.total.completed
     num_steps = trainer.global_step / steps_per_batch(trainer)
     # A checkpoint may fall between an epoch or a step and its call.
@@ -135,8 +135,10 @@ def _total_steps(trainer: Trainer) -> int:
     return int(num_steps)
 
 
-def _expect_enough_steps(trainer: Trainer, scheduler: OneCycleLR) -> None:
+def _expect_enough_steps(trainer: Trainer, scheduler: object) -> None:
     """Reject a cycle that would raise an error in the middle of the run."""
+    if not isinstance(scheduler, OneCycleLR):
+        return
     num_steps = num_stepping_batches(trainer)
     expect(
         scheduler.total_steps >= num_steps or math.isinf(num_steps),

@@ -80,7 +80,6 @@ def test_groups_warm_up_strategy_and_monitors_train_alike_on_forked_and_spawned_
     assert_same_weights(0, 1, 2, 3)
 
 
-@pytest.mark.filterwarnings("ignore:.*will step itself")
 def test_groups_warm_up_and_monitors_train_as_written_in_torch(command):
     words = "fit", *BOTH, "--trainer.strategy=auto"
     command(*words)

@@ -47,8 +47,8 @@ class Model(Descent):
         self,
         head: Head,
         threshold: float = 0.0,
-        top_k: list[int] = [0],  # noqa: B006
-        tiling: dict[str, int] = {"size": 1, "overlap": 0},  # noqa: B006
+        top_k: list[int] | None = None,
+        tiling: dict[str, int] | None = None,
     ):
         super().__init__()
         Model.used = {"class": type(self).__name__, "threshold": threshold, "top_k": top_k}

@@ -190,6 +190,17 @@ def test_a_run_may_be_shorter_than_its_warm_up(train):
     assert rates == pytest.approx([0.001, 0.002])
 
 
+class StepsEachStep(Callback):
+    def on_fit_start(self, trainer, pl_module):
+        trainer.lr_scheduler_configs[0].interval = "step"
+
+
+def test_an_interval_that_a_callback_has_set_stays(train):
+    cls = torch.optim.lr_scheduler.ExponentialLR
+    words = scheduler(cls, gamma=0.5), f"--trainer.callbacks+={__name__}.StepsEachStep"
+    assert train(*words, FOUR_EPOCHS) == in_torch(cls, "step", gamma=0.5)
+
+
 class Stream(IterableDataset):
     def __iter__(self):
         return iter(range(3))
