@@ -145,7 +145,7 @@ def test_it_steps_itself_rightly_beside_callbacks_that_change_the_groups(make, t
     def train(interval):
         module = Scheduled(interval)
         trainer(tmp_path, callbacks=[make()]).fit(module, batches())
-        return module.state_dict()
+        return module.state_dict(), module.lr_schedulers().get_last_lr()
 
     expected = train("step")
     with pytest.warns(OutsideIntendedUseWarning, match="will step itself"):
