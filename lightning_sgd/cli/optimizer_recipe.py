@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from copy import deepcopy
+from copy import copy, deepcopy
 from dataclasses import dataclass
 from functools import update_wrapper
 from multiprocessing.context import get_spawning_popen
@@ -113,8 +113,8 @@ class ConfigureOptimizers:
         return self._recipe.configure(self._model)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> ConfigureOptimizers:
-        """Bind the same recipe to the copy of the model."""
-        return ConfigureOptimizers(self._recipe, deepcopy(self._model, memo))
+        """Give the copy of the model a recipe of its own, with nothing built yet."""
+        return ConfigureOptimizers(copy(self._recipe), deepcopy(self._model, memo))
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Stay out of a saved model, as a bound method does, so that it loads without the CLI."""

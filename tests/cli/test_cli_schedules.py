@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import logging
 from pathlib import Path
 
@@ -188,6 +189,17 @@ def test_the_trial_of_a_finder_leaves_the_warm_up_as_it_was(train):
 def test_a_run_may_be_shorter_than_its_warm_up(train):
     rates = train(scheduler(WarmupCosineLR, warmup_steps=99), "--trainer.max_steps=2")
     assert rates == pytest.approx([0.001, 0.002])
+
+
+class TriesACopy(Callback):
+    def on_fit_start(self, trainer, pl_module):
+        copy.deepcopy(pl_module).configure_optimizers()
+
+
+def test_the_optimizer_of_a_copy_leaves_the_warm_up_alone(train):
+    words = scheduler(WarmupCosineLR, warmup_steps=2), f"--trainer.callbacks+={__name__}.TriesACopy"
+    expected = in_torch(WarmupCosineLR, "step", warmup_steps=2, total_steps=NUM_STEPS)
+    assert train(*words, FOUR_EPOCHS) == expected
 
 
 class StepsEachStep(Callback):
