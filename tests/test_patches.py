@@ -53,9 +53,13 @@ def listed():
 
 
 def patched_names(path):
-    """The attributes that a file passes to ``Patches``, whatever the branch."""
+    """The attributes that a file passes to ``Patches``, whatever the branch, and an assigned ``__class__``."""
     module = ".".join(path.relative_to(ROOT).with_suffix("").parts).removeprefix("lightning_sgd.")
     tree = ast.parse(path.read_text(encoding="utf-8"))
+    # `Patches` cannot replace the class of an object, so the source assigns it.
+    for attribute in (node for node in ast.walk(tree) if isinstance(node, ast.Attribute)):
+        if attribute.attr == "__class__" and isinstance(attribute.ctx, ast.Store):
+            yield attribute.attr
     for call in (node for node in ast.walk(tree) if isinstance(node, ast.Call)):
         if getattr(call.func, "attr", "") in ("wrap", "replace") and len(call.args) == 3:
             owner, name, _ = call.args
