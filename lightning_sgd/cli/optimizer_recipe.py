@@ -134,14 +134,14 @@ def _lists_names(blocks: object) -> bool:
 def _check_settings(optimizer: Optimizer, groups: list[dict[str, Any]]) -> None:
     """Reject settings that the optimizer does not have, which torch would silently ignore."""
     known = optimizer.defaults.keys() | {"params", "name"}
-    for key in sorted({key for group in groups for key in group} - known):
-        expect(
-            False,
-            "param_groups",
-            f"settings of {type(optimizer).__name__}",
-            Words(f"`{key}`"),
-            f"Valid settings: {', '.join(optimizer.defaults)}.",
-        )
+    unknown = sorted({key for group in groups for key in group} - known)
+    expect(
+        not unknown,
+        "param_groups",
+        f"settings of {type(optimizer).__name__}",
+        Words(", ".join(f"`{key}`" for key in unknown)),
+        f"Valid settings: {', '.join(optimizer.defaults)}.",
+    )
 
 
 def _check_schedule(optimizer: Optimizer, scheduler: object, groups: list[dict[str, Any]]) -> None:
