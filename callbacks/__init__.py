@@ -13,6 +13,7 @@ from lightning_sgd.callbacks.input_span_monitor import InputSpanMonitor
 from lightning_sgd.callbacks.priority_sampling.priority_sampling import PrioritySampling
 from lightning_sgd.callbacks.random_states import RandomStates
 from lightning_sgd.callbacks.rank_monitor.rank_monitor import RankMonitor
+from lightning_sgd.callbacks.skip_bad_steps.skip_bad_steps import SkipBadSteps
 from lightning_sgd.callbacks.tail_averaging.checkpoints import average_of
 from lightning_sgd.callbacks.tail_averaging.tail_averaging import TailAveraging
 from lightning_sgd.callbacks.tail_index_monitor import TailIndexMonitor
@@ -38,6 +39,7 @@ __all__ = [
     "PrioritySampling",
     "RandomStates",
     "RankMonitor",
+    "SkipBadSteps",
     "TailAveraging",
     "TailIndexMonitor",
     "TangentKernelMonitor",

@@ -17,12 +17,10 @@ from lightning_sgd.callbacks._monitoring.recorders.optimizer_reader import (
     ShortBatch,
     hooks_get_votes,
 )
-from lightning_sgd.functional.noise.spikes import SPARED, NormHistory
+from lightning_sgd.functional.noise.spikes import SEVERE, SPARED, NormHistory
 
 NOTICEABLE, NEARLY_ALL = 0.1, 0.8
 """Fractions of clipped steps: a threshold that slows SGD, and one that sets the length of its steps."""
-SEVERE = 16.0
-"""A spike of this many times the usual norm gets a warning. Smaller ones are common in healthy runs."""
 
 
 class Clipping(NamedTuple):

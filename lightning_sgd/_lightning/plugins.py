@@ -6,7 +6,7 @@ from typing import cast
 
 from lightning.fabric.plugins import ClusterEnvironment
 from lightning.pytorch import Trainer
-from lightning.pytorch.strategies import ParallelStrategy, Strategy
+from lightning.pytorch.strategies import DDPStrategy, ParallelStrategy, Strategy
 
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import assign, require
@@ -37,6 +37,11 @@ def syncs_batchnorm(strategy: Strategy) -> bool:
 def keep_batchnorm(strategy: ParallelStrategy) -> None:
     """Keep the strategy from converting batch normalization; call this before its ``setup``."""
     assign(strategy, "_layer_sync", None)
+
+
+def ddp_comm_state(strategy: Strategy) -> object:
+    """Return the state of DDP's communication hook; ``None`` if there is none."""
+    return require(strategy, "_ddp_comm_state") if is_instance(strategy, DDPStrategy) else None
 
 
 def unscales_itself(optimizer: object) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, NamedTuple, Protocol, runtime_checkable
 
 from torch import Tensor
 
@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from lightning.pytorch import Trainer
+    from torch.optim import Optimizer
 
 
 @runtime_checkable
@@ -140,6 +141,30 @@ class GivesVotes(Protocol):
     @property
     def gives_votes(self) -> bool:
         """Whether gradients are replaced by votes in this run."""
+
+
+class StepGroup(NamedTuple):
+    """The ranks that take an optimizer step together, or skip it together.
+
+    Attributes:
+        average: Returns the mean of a short vector over these ranks, which may edit it; a collective.
+        is_trusted: Whether one rank's own losses and gradients may decide for the others.
+    """
+
+    ranks: Sequence[int]
+    average: Callable[[Tensor], list[float]] = Tensor.tolist
+    is_trusted: bool = True
+
+
+@runtime_checkable
+class SkipsSteps(Protocol):
+    """A strategy that keeps the gradient of a skipped step out of its own state."""
+
+    def allow_skips(self, is_skipped: Callable[[Optimizer], bool]) -> None:
+        """Take the function that judges the present step, or raise if none can be skipped in this run."""
+
+    def step_group(self, optimizer: Optimizer) -> StepGroup:
+        """Return the ranks that take the present step with this one."""
 
 
 @runtime_checkable

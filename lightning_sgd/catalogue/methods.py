@@ -327,6 +327,23 @@ CATALOGUE: tuple[Method, ...] = (
         helpers=("doubling_plan", "BatchSizePhase"),
     ),
     Method(
+        key="skip_bad_steps",
+        core="noise.bad_steps",
+        topic="steps",
+        title="Gradient skipping",
+        summary="Skips steps whose gradient is not finite or is a severe spike, and reports their cause.",
+        use_when="One bad batch makes the loss NaN, or sets the run back.",
+        keywords=("NaN", "loss spike", "skip step"),
+        paper=Paper(
+            title="Very Deep VAEs Generalize Autoregressive Models and Can Outperform Them on Images",
+            authors="Rewon Child",
+            venue="ICLR",
+            year=2021,
+            url="https://arxiv.org/abs/2011.10650",
+        ),
+        plugins=(Plugin(name="SkipBadSteps", kind="callback"),),
+    ),
+    Method(
         key="local_sgd",
         core="distributed.local_sgd",
         topic="network",

@@ -8,6 +8,9 @@ from contextlib import ExitStack, contextmanager
 import torch
 from torch import Tensor
 
+MIN_LOSS_SCALE = 2.0**-24
+"""Below this loss scale, a gradient of one is zero in float16."""
+
 
 def accumulation_dtype(dtype: torch.dtype) -> torch.dtype:
     """Return the type to add in, at least float32: averages in bfloat16 or float16 would stall at their resolution.

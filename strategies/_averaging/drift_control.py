@@ -130,11 +130,12 @@ class DriftControl:
         if (correction := self.corrections.get(replica.index)) is not None:
             assert self._clipping is not None
             # The gradients of a direct step may be unscaled already, or not computed yet.
-            if not self._step.is_direct:
+            if not (self._step.is_direct or self._step.is_skipped(replica)):
                 correction.apply(self._trainer, self._clipping.limit)
         elif self._is_measured(replica):
             self._meters[replica.index].record(
-                getattr(self._trainer.precision_plugin, "scaler", None)
+                getattr(self._trainer.precision_plugin, "scaler", None),
+                is_skipped=self._step.is_skipped(replica),
             )
             if self._step.is_direct:
                 self._seen[replica.index].add(Obstacle.DIRECT)

@@ -341,12 +341,19 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         self._peak_bytes.begin_step(self.traffic)
         if self._layout.inside is not None and not self._layout.is_sharded:
             average_inside(self._layout.inside, replica)
-        if replica.num_steps < self.warmup_steps and self._peers is not None:
+        if self._is_warming_up(replica):
+            assert self._peers is not None
             average_gradients(self._peers, replica, self._phases)
             assert self.common_model is not None
             self.common_model.copy_buffers()
         elif self._drift is not None:
             self._drift.before_step(replica)
+
+    def _is_warming_up(self, replica: OptimizerParameters) -> bool:
+        return replica.num_steps < self.warmup_steps and self._peers is not None
+
+    def _stepping_together(self, replica: OptimizerParameters) -> Collectives | None:
+        return self.exchange if self._is_warming_up(replica) else self._layout.inside
 
     @property
     def _needs_equal_start(self) -> bool:

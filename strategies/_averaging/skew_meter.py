@@ -50,14 +50,15 @@ class SkewMeter:
         self._read()  # later rows have other coordinates
         self._sample = None
 
-    def record(self, scaler: torch.amp.GradScaler | None) -> None:
-        """Sample the gradients of a step, unless the window is full."""
+    def record(self, scaler: torch.amp.GradScaler | None, *, is_skipped: bool = False) -> None:
+        """Sample the gradients of a step, unless the window is full. A skipped step counts as an overflow does."""
         if self._num_steps == WINDOW or not self._replica.tensors:
             return
         if self._sample is None:
             self._sample = SampledGradients(self._replica.tensors)
         scale = self._sample.one if scaler is None else scaler.scale(self._sample.one)
-        self._rows.append(self._sample.take(scale))
+        row = self._sample.take(scale)
+        self._rows.append(row.fill_(torch.nan) if is_skipped else row)
         self._num_steps += 1
         if self._num_steps == WINDOW:
             self._start_download()  # ahead of the round, which waits for the device anyway

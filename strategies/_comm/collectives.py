@@ -379,6 +379,15 @@ class Collectives:
             dist.all_reduce(found, op=dist.ReduceOp.MAX, group=self.objects)
         return found.bool().tolist()
 
+    def mean_of_numbers(self, values: Tensor, step: int) -> list[float]:
+        """Average a short vector in place, and read it with one wait for its device."""
+        self.meet(Purpose.GRADIENTS, step)
+        with self.timed(Purpose.GRADIENTS, step):
+            dist.all_reduce(values, group=self._group_for(values))
+            self.count_all_reduce(values.nbytes)
+            (sums,) = self._wait(InFlight(step=step), [values])
+        return (sums / self.num_ranks).tolist()
+
     def start_numbers(self, numbers: Tensor, step: int) -> Callable[[], list[Any]]:
         """Start to sum floats, or to find the largest integers, in a thread; return what waits for the result."""
         # Checkpoints use tag 0, and the agreement on a stop tag 1.

@@ -50,9 +50,11 @@ class Step:
         has_hooks: Whether user code on any rank may write the weights between the closure and ``BEFORE_UPDATE``.
         is_updating: Whether an update or its round has begun to change the weights, and has not finished.
         is_direct: Whether the present step bypasses Lightning's optimizer.
+        judge: Tells whether ``SkipBadSteps`` leaves out the present update; ``None`` without that callback.
     """
 
     is_direct = False
+    judge: Callable[[Optimizer], bool] | None = None
     _hooks: Callable[[Any, Optimizer], None] | None = None  # Lightning's, without the phases
     _has_run_hooks = False
 
@@ -68,6 +70,7 @@ class Step:
         self._joined: dict[Phase, dict[Any, Callable[..., object]]] = {x: {} for x in Phase}
         self._trainer: Trainer | None = None
         self._hooks = None
+        self.judge = None
         self.local_gradients: LocalGradientCheck | None = None
         self.has_hooks = self.is_updating = self._is_judged = self._has_restarted = False
 
@@ -147,6 +150,10 @@ class Step:
         if counts:
             method.before_step(replica)
         return counts
+
+    def is_skipped(self, replica: OptimizerParameters) -> bool:
+        """Tell whether the update is left out. The first call in a step is a collective of the strategy's group."""
+        return self.judge is not None and self.judge(replica.optimizer)
 
     def run_hooks_early(self, optimizer: Optimizer) -> None:
         """Call ``on_before_optimizer_step`` and clip now, from the method's ``before_step``, instead of after it."""

@@ -30,6 +30,7 @@ from lightning_sgd._run._message import MessageLike
 from lightning_sgd._run.checks import check_data_loader, check_folders
 from lightning_sgd._run.finding import Finding
 from lightning_sgd._run.preflight import preflight
+from lightning_sgd._run.protocols import StepGroup
 from lightning_sgd._run.reporter import Reporter, ResultStore, has_override, report_findings
 from lightning_sgd.functional.distributed.traffic import Traffic
 from lightning_sgd.strategies._checkpoints.contents import Layout
@@ -61,6 +62,7 @@ from lightning_sgd.strategies._stopping.grace_period import GracePeriod
 from lightning_sgd.strategies._stopping.preemption import INTERVAL, SharedStop
 from lightning_sgd.strategies._stopping.signal_notes import SignalNotes
 from lightning_sgd.strategies._weights import agreement, replica_layout
+from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 from lightning_sgd.strategies._weights.replica_layout import (
     RanksPerReplica,
     ReplicaLayout,
@@ -471,6 +473,23 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         self._follow_optimizers()
         update = partial(super().optimizer_step, optimizer, model=model, **kwargs)
         return self._phases.run(requirements.replica_of(optimizer, self.replicas), closure, update)
+
+    def allow_skips(self, is_skipped: Callable[[Optimizer], bool]) -> None:
+        """Take the function with which ``SkipBadSteps`` judges the present step."""
+        self._phases.judge = is_skipped
+
+    def step_group(self, optimizer: Optimizer) -> StepGroup:
+        """Return the ranks that take the present step with this one."""
+        replica = requirements.replica_of(optimizer, self.replicas)
+        if (ranks := self._stepping_together(replica)) is None:
+            return StepGroup([self.global_rank])
+        first = self.global_rank - ranks.rank
+        average = partial(ranks.mean_of_numbers, step=replica.num_steps)
+        return StepGroup(range(first, first + ranks.num_ranks), average)
+
+    def _stepping_together(self, replica: OptimizerParameters) -> Collectives | None:
+        """Return the consecutive ranks whose gradients are combined in the present step; ``None`` for a single one."""
+        return self._layout.inside
 
     def mark_loaded(self, params: Tensor | Iterable[Tensor] | None = None) -> None:
         """Continue from exactly the weights that you have written, without the strategy's state for the earlier ones.

@@ -27,6 +27,7 @@ from lightning_sgd._inputs.validation import (
 )
 from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding
+from lightning_sgd._run.protocols import StepGroup
 from lightning_sgd._system.terminal import printable
 from lightning_sgd.aggregation import Aggregator, Attack, Mimic
 from lightning_sgd.functional.distributed.flat_buffers import carry_over, spans
@@ -437,6 +438,10 @@ class ByzantineStrategy(GradientAggregationStrategy):
         """Take a step, whose closure makes the last backward pass of those that are accumulated."""
         with nullcontext() if self._overlapped is None else self._overlapped.step():
             return super().optimizer_step(*args, **kwargs)
+
+    def step_group(self, optimizer: Optimizer) -> StepGroup:
+        """Let all ranks judge the aggregate, which they share. A faulty one must not be able to stop the others."""
+        return StepGroup(range(self.world_size), is_trusted=self.world_size == 1)
 
     def pre_backward(self, closure_loss: Tensor) -> None:
         """Begin the exchange, if an optimizer step follows this backward pass."""

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from lightning.pytorch.utilities import rank_zero_warn
 
+from lightning_sgd.functional.precision import MIN_LOSS_SCALE
 from lightning_sgd.strategies.byzantine.fault_log import FaultLog
 from lightning_sgd.strategies.byzantine.sharded_rule import NoResult, StepReport
 
 MIN_IDLE = 10
 """Fewest steps without a result in succession, after which the run ends; a batch may have no loss."""
-MIN_SCALE = 2.0**-24
-"""Below this loss scale, a gradient of one is zero in float16."""
 
 
 class DroppedGradients:
@@ -31,7 +30,7 @@ class DroppedGradients:
 
     def note_skip(self, step: int, scale: float) -> None:
         """Warn if a GradScaler skips a step at a scale at which nothing overflows."""
-        if scale < MIN_SCALE:
+        if scale < MIN_LOSS_SCALE:
             message = (
                 f"Step {step} was skipped at a loss scale of {scale:.0e}, which is no overflow."
             )

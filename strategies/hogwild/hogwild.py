@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
@@ -12,6 +12,7 @@ from typing import Any, ClassVar
 
 import torch
 from lightning.pytorch import Trainer
+from torch.optim import Optimizer
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import (
@@ -314,6 +315,13 @@ class HogwildStrategy(EqualReplicasStrategy):
         if self.shared is not None:
             self.shared.initial_states.adopt()
 
+    def allow_skips(self, is_skipped: Callable[[Optimizer], bool]) -> None:
+        """Let each process skip its own bad steps, unless its forward pass writes to shared buffers."""
+        is_shared = self.share_buffers and self.world_size > 1
+        remedy = "A NaN would reach the running statistics of all processes before it is noticed."
+        expect(not is_shared, "share_buffers", "False with SkipBadSteps", True, remedy)
+        super().allow_skips(is_skipped)
+
     def _filter(self, replica: OptimizerParameters, update_filter: int | float) -> None:
         params = [param for param in replica.tensors if param.grad is not None]
         for param in params:
@@ -337,7 +345,7 @@ class HogwildStrategy(EqualReplicasStrategy):
     def _report_nonfinite(self, replica: OptimizerParameters, board: Board) -> None:
         """Name the origin of a NaN, which every other rank will see in its next batch."""
         # After the step, because hooks may still repair a gradient before it. A GradScaler skips such steps.
-        if self.has_scaler:
+        if self.has_scaler or self._phases.is_skipped(replica):
             return
         in_full = replica.loss is not None and not all_finite(replica.loss)
         broken = next((p for p in replica.tensors if not _is_finite(p.grad, in_full)), None)

@@ -269,6 +269,9 @@ class ShardedStepStrategy(EqualReplicasStrategy):
             kept = {x for other in self._replicas if other is not replica for x in other.listed}
             replica.begin_step(kept, has_scaler=self.has_scaler)
 
+    def _stepping_together(self, replica: OptimizerParameters) -> AllToAll | None:
+        return self.exchange
+
     def _watch_hooks(self, _: object) -> None:
         if self._reads is not None:  # in every step: a hook may read gradients only now and then
             self._phases.scope.enter_context(self._reads.watch())

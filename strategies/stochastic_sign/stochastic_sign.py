@@ -10,6 +10,7 @@ from typing import Any, ClassVar
 import torch
 from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor
+from torch.optim import Optimizer
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import (
@@ -25,6 +26,7 @@ from lightning_sgd._run.finding import Finding, with_caveat, with_details
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.flat_buffers import carry_over, spans
 from lightning_sgd.functional.distributed.stochastic_sign import common_widths, exceeds_noise
+from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Purpose
 from lightning_sgd.strategies._comm.fingerprints import short_hash
 from lightning_sgd.strategies._core.unwrapped import InitialWeights, StartMethod
@@ -353,6 +355,26 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         if vote.weights is not None:
             vote.weights.forget_coordinates()
         widths.carry_over(before, replica.tensors)
+
+    def allow_skips(self, is_skipped: Callable[[Optimizer], bool]) -> None:
+        """Let ``SkipBadSteps`` judge the gradients of the ranks before they vote."""
+        remedy = "Micro-batches that are not finite are excluded from the vote anyway, so remove the callback."
+        expect(self.workers == "rank", "workers", "'rank' with SkipBadSteps", self.workers, remedy)
+        remedy = "The gradient norms would leave the ranks without noise. Remove the callback."
+        got = Words(type(self.compressor).__name__)
+        expected = "one without a privacy guarantee, with SkipBadSteps"
+        expect(not self.compressor.is_private, "compressor", expected, got, remedy)
+        super().allow_skips(is_skipped)
+
+    def _stepping_together(self, replica: OptimizerParameters) -> AllToAll | None:
+        return self.exchange
+
+    def before_step(self, replica: OptimizerParameters) -> None:
+        """Replace the gradients by their vote, unless the step is skipped."""
+        if self._phases.is_skipped(replica):
+            self._num_skipped = self._num_backwards = 0
+        else:
+            super().before_step(replica)
 
     def finish_gradient(self, replica: GradientReplica, factor: float) -> float:
         """Let clipping and hooks act on a worker's gradient, as they do on the mean under DDP."""

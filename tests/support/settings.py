@@ -76,6 +76,7 @@ SETTINGS = {
     "TRSGD": {"lr": 0.05, "inner_steps": 3},
     "TRAdam": {"lr": 0.01, "inner_steps": 3},
     "BatchSizeDoubling": {"every_n_steps": 2, "lr": "scale", "critical_batch_size": 100.0},
+    "SkipBadSteps": {},
     "TailAveraging": {"start": 2, "num_batches": 2},
     "TrajectoryRegularization": {"inner_steps": 3},
     "InputSpanMonitor": {"max_batches": 3, "every_n_steps": 2, "max_overhead": 1.0},

@@ -23,6 +23,7 @@ from lightning_sgd.callbacks._monitoring.recorders.recorder import flat_gradient
 from lightning_sgd.callbacks._monitoring.zero_gradients import ZeroStreak
 from lightning_sgd.functional.noise.gradient_sample import flattened
 from lightning_sgd.functional.noise.spikes import NormHistory
+from lightning_sgd.functional.precision import accumulation_dtype
 
 MAX_TENSORS = 64
 """Squared norms on the device from which they are joined into one tensor."""
@@ -149,10 +150,12 @@ def squared_norm(params: list[Any], device: torch.device) -> _Squares:
         if flat is not None and flat.is_sparse:
             flat = flattened(flat.coalesce().values())  # same norm, dense
         by_groups[tuple(groups)] += [] if flat is None else [flat]
-    zero, squares = torch.zeros((), device=device), {}
+    # In manual optimization, this runs under the default dtype and the autocast of `training_step`.
+    zero = torch.zeros((), dtype=accumulation_dtype(torch.get_default_dtype()), device=device)
+    squares = {}
     for key, tensors in (by_groups or {(): []}).items():
         if tensors and all(x.is_cpu and x.itemsize >= 4 for x in tensors):
-            square = torch.stack([x @ x for x in tensors]).sum()  # several times as fast as a norm
+            square = torch.stack([x.dot(x) for x in tensors]).sum()  # faster than a norm
         else:
             square = torch.nn.utils.get_total_norm(tensors or [zero]).float().square()
         squares[key] = square.to(zero)

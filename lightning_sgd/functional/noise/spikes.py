@@ -11,11 +11,40 @@ WINDOW, WARM_UP = 64, 16
 """A norm is compared with up to ``WINDOW`` earlier ones, once there are ``WARM_UP``."""
 MIN_RATIO, SIGMAS = 3.0, 4.0
 """A spike exceeds their median by this factor, and its logarithm by so many robust standard deviations."""
+SEVERE = 16.0
+"""A spike of this many times the usual norm is severe. Smaller ones are common in healthy runs."""
 SPARED = 0.95
 """Fraction of the steps without a spike that the threshold leaves unclipped."""
 MIN_GROWTH = 100.0
 """A norm has grown if it is this many times the median of the run."""
 MAX_KEPT, BINS_PER_OCTAVE = 100, 8
+
+
+def spike_ratio(recent: list[float], norm: float, min_ratio: float = MIN_RATIO) -> float | None:
+    """Return a norm over the median of the recent ones, if it is a spike of more than ``min_ratio``.
+
+    Args:
+        recent: Base-2 logarithms of the earlier norms, as :func:`with_norm` returns them.
+        norm: Positive and finite.
+        min_ratio: Smaller spikes are ignored.
+
+    Example:
+        >>> spike_ratio([1.0] * 16, 8.0), spike_ratio([1.0] * 16, 8.0, min_ratio=SEVERE)
+        (4.0, None)
+    """
+    if len(recent) < WARM_UP:
+        return None
+    center = median(recent)
+    excess = math.log2(norm) - center
+    if excess <= math.log2(min_ratio):
+        return None
+    deviation = 1.4826 * median(abs(each - center) for each in recent)
+    return 2**excess if excess > SIGMAS * deviation else None
+
+
+def with_norm(recent: list[float], norm: float) -> list[float]:
+    """Return the logarithms of the last ``WINDOW`` norms, up to this one."""
+    return [*recent[1 - WINDOW :], math.log2(norm)]
 
 
 @dataclass
@@ -53,20 +82,20 @@ class NormHistory:
             self.failed_at = step
         if not 0 < norm < math.inf:
             return
-        value, recent = math.log2(norm), self.recent
-        self.recent, self.last_step, self.failed_at = [*recent[1 - WINDOW :], value], step, None
-        if len(recent) >= WARM_UP:
-            center = median(recent)
-            deviation = 1.4826 * median(abs(each - center) for each in recent)
-            if value - center > max(math.log2(MIN_RATIO), SIGMAS * deviation):
-                self.num_spikes += 1
-                self.spikes[step], self.peaks[step] = 2 ** (value - center), norm
-                if len(self.spikes) > MAX_KEPT:
-                    smallest = min(self.spikes, key=self.spikes.__getitem__)
-                    del self.spikes[smallest]
-                    self.peaks.pop(smallest, None)  # checkpoints up to 0.5.0 have none
-                return
-        index = math.ceil(BINS_PER_OCTAVE * value)
+        ratio = spike_ratio(self.recent, norm)
+        self.recent = with_norm(self.recent, norm)
+        self.last_step = step
+        self.failed_at = None
+        if ratio is not None:
+            self.num_spikes += 1
+            self.spikes[step] = ratio
+            self.peaks[step] = norm
+            if len(self.spikes) > MAX_KEPT:
+                smallest = min(self.spikes, key=self.spikes.__getitem__)
+                del self.spikes[smallest]
+                self.peaks.pop(smallest, None)  # checkpoints up to 0.5.0 have none
+            return
+        index = math.ceil(BINS_PER_OCTAVE * math.log2(norm))
         self.histogram[index] = self.histogram.get(index, 0) + 1
 
     def quantile(self, fraction: float) -> float:

@@ -1,0 +1,5 @@
+"""Skip optimizer steps whose gradient is not finite, or is a severe spike."""
+
+from lightning_sgd.callbacks.skip_bad_steps.skip_bad_steps import SkipBadSteps
+
+__all__ = ["SkipBadSteps"]
