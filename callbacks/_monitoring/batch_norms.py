@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from lightning_sgd._run.random_states import random_states_kept
-from lightning_sgd._tensors.devices import seed_torch
+from lightning_sgd._tensors.devices import foreach_copy_, seed_torch
 from lightning_sgd._tensors.shards import free_gathered_weights
 from lightning_sgd.callbacks._monitoring.extra_batches import (
     can_draw,
@@ -21,6 +21,7 @@ from lightning_sgd.callbacks._monitoring.extra_batches import (
 )
 from lightning_sgd.callbacks._monitoring.module_state import training_devices
 from lightning_sgd.functional.distributed.buffer_rounds import STATISTICS
+from lightning_sgd.functional.distributed.flat_gradients import are_finite
 
 
 def batch_norms(module: nn.Module, frozen: Collection[str] = ()) -> dict[str, _BatchNorm]:
@@ -55,6 +56,7 @@ def estimate_statistics(
 
     Each is the mean over the batches, as ``torch.optim.swa_utils.update_bn`` computes it. The module has the mode of
     training, but dropout is off, as where the statistics are used. Nothing else is changed, random states included.
+    A batch whose statistics are not finite is left out, as ``SkipBadSteps`` has left it out of training.
 
     Args:
         trainer: In training, on all ranks.
@@ -78,9 +80,20 @@ def estimate_statistics(
         torch.clear_autocast_cache()
         try:
             for batch in batches:
-                forward_pass(trainer, module, batch)
+                _count_if_finite(trainer, batch, frozen)
         finally:
             batches.close()
             torch.clear_autocast_cache()
             free_gathered_weights(module)
         return {name: x.detach().clone() for name, x in statistics_of(module, frozen).items()}
+
+
+def _count_if_finite(trainer: Trainer, batch: Any, frozen: Collection[str]) -> None:
+    module = trainer.lightning_module
+    layers = batch_norms(module, frozen).values()
+    statistics = list(statistics_of(module, frozen).values())
+    state = [*statistics, *(layer.get_buffer("num_batches_tracked") for layer in layers)]
+    before = [each.clone() for each in state]
+    forward_pass(trainer, module, batch)
+    if not are_finite(statistics):
+        foreach_copy_(state, before)

@@ -11,7 +11,9 @@ from lightning.pytorch import Trainer
 from torch import Tensor
 from torch.optim import Optimizer
 
+from lightning_sgd._run.protocols import SkipsSteps
 from lightning_sgd._run.run import Run
+from lightning_sgd._tensors.process_groups import default_group, store_of
 from lightning_sgd.callbacks.skip_bad_steps.judge import Judge
 from lightning_sgd.callbacks.skip_bad_steps.kept import KeptBatches, KeptBuffers
 from lightning_sgd.callbacks.skip_bad_steps.skips import BadStep, SkipLog
@@ -52,6 +54,20 @@ class StepGuard:
         self._began_at: int | None = None
         self._listed: list[Tensor] | None = None  # the parameters of the step in progress
         self._is_bad: bool | None = None
+        # Kept from now on, because a failure closes the process group.
+        has_replicas = trainer.world_size > 1 and isinstance(trainer.strategy, SkipsSteps)
+        self._store = store_of(default_group()) if has_replicas else None
+        self._post()
+
+    def _post(self) -> None:
+        if self._store is not None and not self._trainer.is_global_zero:
+            self._log.post(self._store, self._trainer.global_rank)
+
+    def fetch(self) -> None:
+        """Read on rank 0 which steps the other replicas have skipped so far."""
+        if self._store is not None and self._trainer.is_global_zero:
+            with self._run.reporting("The steps that other ranks have skipped cannot be read"):
+                self._log.fetch(self._store, self._trainer.world_size)
 
     def find_buffers(self) -> None:
         """Follow layers that have been added or replaced."""
@@ -112,8 +128,8 @@ class StepGuard:
         self._buffers.restore()  # now, since a round may average them before the batch ends
         count = self._log.add(bad_step, first_rank)
         rank = self._trainer.global_rank
-        if rank == first_rank and rank > 0:
-            self._log.post(rank)
+        if rank == first_rank:
+            self._post()
         if (
             count <= MAX_SAVED
             and rank in bad_step.ranks

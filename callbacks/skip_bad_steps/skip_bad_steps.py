@@ -8,7 +8,6 @@ from dataclasses import asdict
 from functools import partial
 from typing import Any, ClassVar
 
-import torch.distributed as dist
 from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 from torch.optim.optimizer import register_optimizer_step_pre_hook
@@ -85,8 +84,6 @@ class SkipBadSteps(Reporter, TrainerCallback):
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Begin to judge the steps."""
         preflight(trainer, self)
-        if trainer.global_rank > 0 and _has_replicas(trainer):
-            self._log.post(trainer.global_rank)
         folder = path_of(gather_texts(trainer, log_folder(trainer))[0], FOLDER)
         self._guard = guard = StepGuard(trainer, self._histories, self._log, folder)
         if isinstance(trainer.strategy, SkipsSteps):
@@ -129,12 +126,13 @@ class SkipBadSteps(Reporter, TrainerCallback):
         self, trainer: Trainer, pl_module: LightningModule, *args: Any, **kwargs: Any
     ) -> None:
         """Log the count, warn of the first bad step, and end a run that has diverged."""
-        last_skip = None if self._guard is None else self._guard.last_skip
+        if self._guard is None:
+            return
         if is_log_due(trainer):
-            self._fetch(trainer)
+            self._guard.fetch()
             self._log_count(trainer, num_uncounted=1)
             self._warn(trainer)
-        if last_skip is not None:
+        if (last_skip := self._guard.last_skip) is not None:
             self._reject_divergence(trainer, last_skip)
             if not self._early_warnings:
                 self._warn(trainer)
@@ -154,8 +152,11 @@ class SkipBadSteps(Reporter, TrainerCallback):
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
     ) -> None:
-        """Remove the patch and the hook."""
+        """Remove the patch and the hook, and read what the other ranks have skipped."""
+        guard = self._guard
         self._release()
+        if guard is not None:
+            guard.fetch()
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Remove the patch and the hook, if the training has ended without its hooks."""
@@ -191,13 +192,6 @@ class SkipBadSteps(Reporter, TrainerCallback):
         self._attached.close()
         self._guard = None
 
-    def _fetch(self, trainer: Trainer) -> None:
-        if trainer.is_global_zero and _has_replicas(trainer):
-            with Run.of(trainer).reporting(
-                "The steps that other ranks have skipped cannot be read"
-            ):
-                self._log.fetch(trainer.world_size)
-
     def _log_count(self, trainer: Trainer, num_uncounted: int) -> None:
         log_metrics(trainer, {"skipped/steps": float(self._log.count)}, num_uncounted)
 
@@ -208,8 +202,6 @@ class SkipBadSteps(Reporter, TrainerCallback):
             self._store_warnings(trainer, [finding])
 
     def _findings_so_far(self, trainer: Trainer) -> list[Finding]:
-        if self._is_running:
-            self._fetch(trainer)
         return [self._log.finding(trainer.world_size)] if self._log.count else []
 
     def _restored_findings(self, trainer: Trainer) -> list[Finding]:
@@ -226,9 +218,3 @@ class SkipBadSteps(Reporter, TrainerCallback):
                         f"data and `{FOLDER}` in the run's folder, or resume with a lower learning rate."
                     )
                 )
-
-
-def _has_replicas(trainer: Trainer) -> bool:
-    """Return whether other ranks may skip a step without rank 0."""
-    has_peers = trainer.world_size > 1 and dist.is_initialized()
-    return has_peers and isinstance(trainer.strategy, SkipsSteps)

@@ -6,13 +6,15 @@ import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from enum import Enum
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from lightning.pytorch import Trainer
 
 from lightning_sgd._run.finding import Finding, sentences
 from lightning_sgd._tensors.distributed import gather_texts
-from lightning_sgd._tensors.process_groups import default_group, store_of
+
+if TYPE_CHECKING:
+    from torch.distributed.distributed_c10d import Store
 
 MAX_LISTED = 20
 """The first steps of each group of ranks are described, and the others only counted."""
@@ -97,14 +99,14 @@ class SkipLog:
             skips.first.append(step)
         return skips.count
 
-    def post(self, rank: int) -> None:
+    def post(self, store: Store, rank: int) -> None:
         """Leave this rank's record for :meth:`fetch`."""
-        store_of(default_group()).set(_KEY.format(rank=rank), self._encode(rank))
+        store.set(_KEY.format(rank=rank), self._encode(rank))
 
-    def fetch(self, num_ranks: int) -> None:
+    def fetch(self, store: Store, num_ranks: int) -> None:
         """Read on rank 0 what the others have posted so far."""
         ranks = range(1, num_ranks)
-        texts = store_of(default_group()).multi_get([_KEY.format(rank=rank) for rank in ranks])
+        texts = store.multi_get([_KEY.format(rank=rank) for rank in ranks])
         self._merge(zip(ranks, texts, strict=True))
 
     def gather(self, trainer: Trainer) -> None:

@@ -16,7 +16,8 @@ import pytest
 import torch
 import torch.distributed as dist
 from lightning.pytorch import Callback
-from lightning.pytorch.strategies import ModelParallelStrategy
+from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
+from support import bad_batches
 from support.callback_training import stopped_clock
 from support.once import once
 from support.processes import run_ranks
@@ -154,12 +155,28 @@ def everything(folder, rank):
                 found[name, "epochs"] = fit(folder, name, 2, **EACH_EPOCH)
             if name in RECORDING:
                 found[name, "extra"] = refusal(partial(fit, folder, name, 2, source="extra"))
+        found |= with_bad_batches(folder, rank)
         # Lightning's FSDPStrategy needs a GPU; the wrapper inside of it does not.
         for use_orig_params in (False, True):
             wrapped = Regression(sgd)
             wrapped.net = fsdp1(network(), use_orig_params)
             for name in (*MEASURING, *RECORDING, *REFUSED, "TailAveraging"):
                 found[name, use_orig_params] = refused_by_hook(name, wrapped)
+    return found
+
+
+def with_bad_batches(folder, rank):
+    """Runs with a NaN on rank 1, and those without that step. ``test_skipping_ranks.py`` has many more."""
+    kinds = {
+        "fsdp2": (partial(ModelParallelStrategy, 2, 1), bad_batches.Sharded),
+        "ddp": (DDPStrategy, bad_batches.Classifier),
+        "local_sgd": (partial(lightning_sgd.LocalSGDStrategy, period=4), bad_batches.Classifier),
+    }
+    found = {}
+    for name, (strategy, module) in kinds.items():
+        run = partial(bad_batches.fit_rank, folder / name, rank, module=module)
+        found["nan", name] = run(strategy(), {1: {22: bad_batches.NAN}})
+        found["clean", name] = run(strategy(), {}, dropped={22}, skips=False)
     return found
 
 
@@ -198,10 +215,8 @@ def assert_close(ours, expected):
 
 
 def test_every_callback_is_tried():
-    by_losses = "PrioritySampling", "HardSampleMonitor"
-    assert {*MEASURING, *RECORDING, *UNAFFECTED, *REFUSED, *TRAINING, *by_losses} == set(
-        CALLBACKS
-    ) - {
+    others = "PrioritySampling", "HardSampleMonitor", "SkipBadSteps"
+    assert {*MEASURING, *RECORDING, *UNAFFECTED, *REFUSED, *TRAINING, *others} == set(CALLBACKS) - {
         "TailAveraging"  # has a file of its own
     }
 
@@ -274,6 +289,23 @@ def test_what_cannot_be_known_is_not_logged(found, plugin):
 def test_training_is_changed_as_with_whole_parameters(found, plugin, tmp_path):
     for of_rank in found:
         assert_same_training(of_rank[plugin.name], fit(tmp_path, plugin.name, 1))
+
+
+@pytest.mark.ranks
+@pytest.mark.compatible(FSDP2)
+@chosen(["SkipBadSteps"])
+@pytest.mark.parametrize("strategy", ["fsdp2", "ddp", "local_sgd"])
+def test_a_nan_on_one_rank_is_survived_and_named(found, plugin, strategy):
+    for of_rank in found:
+        ours, clean = of_rank["nan", strategy], of_rank["clean", strategy]
+        values = ours["findings"][0]["values"]
+        assert (values["steps"], values["ranks"], values["layers"]) == ([22], [[1]], ["net.3"])
+        assert ours["logged"] == 1
+        if strategy == "local_sgd":  # whose other replica has used its batch
+            loss = bad_batches.held_out_loss(ours)
+            assert loss == pytest.approx(bad_batches.held_out_loss(clean), rel=0.03)
+        else:
+            bad_batches.assert_identical(ours["state"], clean["state"])
 
 
 @pytest.mark.ranks

@@ -12,7 +12,6 @@ import pytest
 import torch
 from lightning.pytorch.callbacks import LambdaCallback, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
-from lightning.pytorch.plugins import MixedPrecision
 from scipy.stats import median_abs_deviation
 from support.bad_batches import (
     NAN,
@@ -23,6 +22,7 @@ from support.bad_batches import (
     assert_identical,
     fit,
     make_batches,
+    scaled,
     state_of,
     without,
 )
@@ -36,11 +36,6 @@ from lightning_sgd.callbacks.skip_bad_steps import kept
 from lightning_sgd.functional.noise.bad_steps import StepHistory
 
 BAD = {0: NAN, 20: SPIKE, 25: NAN_GRADIENT, 30: NAN}
-
-
-def scaled(init_scale=256.0, **settings):
-    scaler = torch.amp.GradScaler("cpu", init_scale=init_scale, **settings)
-    return {"plugins": MixedPrecision("16-mixed", "cpu", scaler)}
 
 
 class Drifting(torch.optim.SGD):
@@ -257,6 +252,21 @@ def test_a_buffer_of_the_module_survives_a_nan(tmp_path):
     ours, _ = fit(tmp_path, Centered(), batches)
     expected, _ = fit(tmp_path, Centered(), without(batches, {4}), skips=False)
     assert_identical(state_of(ours), state_of(expected))
+
+
+def test_the_statistics_of_an_average_leave_out_a_nan(tmp_path):
+    batches = make_batches(12, {4: NAN})
+    averaging = lightning_sgd.TailAveraging(start=6, num_batches=12)
+    module = Classifier()
+    training = trainer(tmp_path, max_epochs=1, callbacks=[averaging, SkipBadSteps()])
+    samples = [sample for x, labels, *rest in batches for sample in zip(x, labels, strict=True)]
+    module.training_step = lambda batch: module.loss([*batch, 1, torch.ones(())])
+    with pytest.warns(UserWarning, match="step 4 was skipped"):
+        training.fit(module, DataLoader(samples, batch_size=16))
+    inputs = torch.stack([x for x, _ in samples if x.isfinite().all()])
+    # The batch that is left out has 15 other samples, too.
+    expected = module.net[0](inputs).mean(dim=0)
+    torch.testing.assert_close(module.net[1].running_mean, expected, atol=0.05, rtol=0)
 
 
 def test_a_graph_from_before_a_bad_step_can_still_be_used(tmp_path):

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import warnings
+from dataclasses import asdict
 from functools import partial
 
 import torch
 from lightning.pytorch import LightningModule
+from lightning.pytorch.plugins import MixedPrecision
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader
@@ -15,6 +17,7 @@ from lightning_sgd import SkipBadSteps
 from support.training import trainer
 
 NAN, SPIKE, NAN_GRADIENT = "nan", "spike", "nan gradient"
+ADAMW = partial(torch.optim.AdamW, lr=0.01)
 
 
 def make_batches(num=40, bad=None, seed=0):
@@ -37,7 +40,7 @@ def without(batches, indices):
 
 
 class Classifier(LightningModule):
-    def __init__(self, make=partial(torch.optim.AdamW, lr=0.01)):
+    def __init__(self, make=ADAMW):
         super().__init__()
         with torch.random.fork_rng():
             torch.manual_seed(0)
@@ -96,6 +99,33 @@ def fit(folder, module, batches, *, skips=True, callbacks=(), ckpt_path=None, **
         warnings.filterwarnings("ignore", "SkipBadSteps found")
         training.fit(module, DataLoader(batches, batch_size=None), ckpt_path=ckpt_path)
     return training, subject
+
+
+def scaled(init_scale=256.0, **settings):
+    """The Trainer's settings for float16 with a GradScaler."""
+    scaler = torch.amp.GradScaler("cpu", init_scale=init_scale, **settings)
+    return {"plugins": MixedPrecision("16-mixed", "cpu", scaler)}
+
+
+def fit_rank(folder, rank, strategy, bad, *, module=Classifier, dropped=(), num=40, **settings):
+    """Train one of several ranks, with bad batches by rank and without those ``dropped``; return plain data."""
+    batches = without(make_batches(num, bad.get(rank), seed=rank), dropped)
+    settings = {"devices": 2, "strategy": strategy, **settings}
+    training, subject = fit(folder, module(), batches, **settings)
+    return {
+        "state": state_of(training),
+        "scaler": training.precision_plugin.state_dict(),
+        "findings": [asdict(each) for each in getattr(subject, "findings", ())],
+        "logged": float(training.callback_metrics.get("skipped/steps", torch.nan)),
+    }
+
+
+def held_out_loss(result):
+    """The loss of a result of :func:`fit_rank` in evaluation mode."""
+    module = Classifier().eval()
+    module.load_state_dict(result["state"][0])
+    with torch.no_grad():
+        return float(torch.stack([module.loss(x) for x in make_batches(seed=99)]).mean()) - 1
 
 
 def state_of(training):
