@@ -7,6 +7,7 @@ An MLP on Fashion-MNIST. A bad batch has inputs 20 times too large and random la
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -39,13 +40,22 @@ class MLP(LightningModule):
         return {"optimizer": sgd, "lr_scheduler": {"scheduler": decay, "interval": "step"}}
 
 
-def train(data: tuple[Tensor, Tensor], seed: int, has_bad: bool, **settings: Any) -> MLP:
-    """Train on batches that depend on the seed only."""
+def train(
+    data: tuple[Tensor, Tensor],
+    seed: int,
+    has_bad: bool,
+    nan_steps: Sequence[int] = (),
+    kind: type[MLP] = MLP,
+    **settings: Any,
+) -> MLP:
+    """Train on batches that depend on the seed only. In those of ``nan_steps``, one pixel is NaN."""
     torch.manual_seed(seed)
-    module, rows = MLP(), torch.randperm(len(data[1]))[: NUM_STEPS * BATCH_SIZE]
+    module, rows = kind(), torch.randperm(len(data[1]))[: NUM_STEPS * BATCH_SIZE]
     batches: Any = [[data[0][each] / 255, data[1][each]] for each in rows.split(BATCH_SIZE)]
     for step in BAD_STEPS if has_bad else ():
         batches[step] = [20 * batches[step][0], torch.randint(10, (BATCH_SIZE,))]
+    for step in nan_steps:
+        batches[step][0].view(-1)[0] = torch.nan
     quiet: dict[str, Any] = {
         "logger": False,
         "enable_checkpointing": False,

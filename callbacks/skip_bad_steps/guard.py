@@ -50,7 +50,7 @@ class StepGuard:
         self._histories = histories
         self._log = log
         self._buffers = KeptBuffers(trainer.lightning_module)
-        self._batches = KeptBatches()
+        self._batches: KeptBatches | None = None
         self._began_at: int | None = None
         self._listed: list[Tensor] | None = None  # the parameters of the step in progress
         self._is_bad: bool | None = None
@@ -69,21 +69,23 @@ class StepGuard:
             with self._run.reporting("The steps that other ranks have skipped cannot be read"):
                 self._log.fetch(self._store, self._trainer.world_size)
 
-    def find_buffers(self) -> None:
-        """Follow layers that have been added or replaced."""
-        if self._began_at != self._trainer.global_step:
-            self._buffers = KeptBuffers(self._trainer.lightning_module)
-
     def begin_batch(self, batch: Any, batch_idx: int) -> None:
         """Keep the batch, and the buffers if it is the first of a step."""
         self.last_skip = None
-        if self._began_at != self._trainer.global_step:
-            self._began_at = self._trainer.global_step
+        step = self._trainer.global_step
+        if step != self._began_at:
+            self._began_at = step
+            if batch_idx == 0:  # layers may have been replaced, and batches may have another size
+                self._buffers = KeptBuffers(self._trainer.lightning_module)
+                self._batches = None
             self._buffers.keep()
-            self._batches.clear()
             self.judge.losses.clear()
+            if self._batches is not None:
+                self._batches.clear()
         if batch is not None:  # as with `dataloader_iter`
             with self._run.reporting("SkipBadSteps cannot copy a batch, and will not save it"):
+                if self._batches is None:
+                    self._batches = KeptBatches(batch)
                 self._batches.add(batch, batch_idx)
 
     def step(

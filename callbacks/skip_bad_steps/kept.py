@@ -17,7 +17,7 @@ from lightning_sgd.functional.distributed.buffer_rounds import STATISTICS
 MAX_BUFFER_BYTES = 2**24
 """Of the buffers outside of normalization layers, the smallest are copied up to this total."""
 MAX_BATCH_BYTES = 2**28
-"""Of the accumulated batches of a step, the last ones are kept up to this total."""
+"""Of the accumulated batches of a step, the last ones are kept up to about this total."""
 
 
 class _Place(NamedTuple):
@@ -91,30 +91,25 @@ def _are_alike(first: Tensor, second: Tensor) -> bool:
     return (first.shape, first.dtype, first.device) == (second.shape, second.dtype, second.device)
 
 
-class _Batch(NamedTuple):
-    batch_idx: int
-    content: Any
-    num_bytes: int
-
-
 class KeptBatches:
-    """The batches of the present step, as they were before ``training_step`` could edit them."""
+    """The batches of the present step, as they were before ``training_step`` could edit them.
 
-    def __init__(self) -> None:
-        self._batches: deque[_Batch] = deque()
+    Args:
+        example: A batch whose size stands for all. If it exceeds the limit, the last batch is kept without a copy.
+    """
+
+    def __init__(self, example: Any) -> None:
+        num_bytes = sum(x.numel() * x.itemsize for x in tensors_in(example).values())
+        self._copies = num_bytes <= MAX_BATCH_BYTES
+        capacity = max(MAX_BATCH_BYTES // max(num_bytes, 1), 1)
+        self._batches: deque[tuple[int, Any]] = deque(maxlen=capacity)
 
     def __len__(self) -> int:
         return len(self._batches)
 
     def add(self, batch: Any, batch_idx: int) -> None:
-        """Keep a copy of a batch, or the batch itself if it is too large for one."""
-        num_bytes = sum(x.numel() * x.itemsize for x in tensors_in(batch).values())
-        room = MAX_BATCH_BYTES - num_bytes
-        while self._batches and sum(each.num_bytes for each in self._batches) > room:
-            self._batches.popleft()
-        with torch.no_grad():
-            content = clone_batch(batch) if room >= 0 else batch
-        self._batches.append(_Batch(batch_idx, content, num_bytes))
+        """Keep a batch, in place of the first one if there is no room."""
+        self._batches.append((batch_idx, clone_batch(batch) if self._copies else batch))
 
     def clear(self) -> None:
         """Free the batches."""
@@ -122,7 +117,7 @@ class KeptBatches:
 
     def on_cpu(self) -> dict[int, Any]:
         """Return the batches by their index in the epoch."""
-        return {each.batch_idx: map_leaves(_to_cpu, each.content) for each in self._batches}
+        return {index: map_leaves(_to_cpu, batch) for index, batch in self._batches}
 
 
 def _to_cpu(leaf: Any) -> Any:

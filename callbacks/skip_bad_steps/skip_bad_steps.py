@@ -98,11 +98,6 @@ class SkipBadSteps(Reporter, TrainerCallback):
             f"skips steps whose gradient is not finite, or has a norm of {SEVERE:g} times the recent median.",
         )
 
-    def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Follow layers that have been added or replaced."""
-        if self._guard is not None:
-            self._guard.find_buffers()
-
     def on_train_batch_start(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
     ) -> None:

@@ -32,14 +32,14 @@ def step_unless_bad(
     Without gradients, an optimizer could still count the step or move the weights. The hooks and the clipping run in
     every step, as under a GradScaler: they may communicate with replicas that do not skip it.
     """
-    versions = _versions(optimizer)
+    version = _version(optimizer)
     outputs: list[Any] = []
     patches = Patches()
 
     def judged_closure() -> Any:
         if outputs:  # a later point of a line search
             return closure()
-        _expect_unmoved(optimizer, versions)
+        _expect_unmoved(optimizer, version)
         outputs.append(closure())
         if is_bad(optimizer):
             patches.wrap(trainer.precision_plugin, AFTER_CLOSURE_HOOK, _leave_after)
@@ -72,13 +72,15 @@ def active_scaler(trainer: Trainer) -> torch.amp.GradScaler | None:
 
 
 @torch.compiler.disable  # type: ignore[untyped-decorator]  # torch has no annotations here
-def _versions(optimizer: Optimizer) -> int:
-    return sum(param._version for param in parameters_of(optimizer))
+def _version(optimizer: Optimizer) -> int:
+    """Return a number that an edit of the weights raises; that of the first trainable one stands for all."""
+    params = (param for group in optimizer.param_groups for param in group["params"])
+    return next((param._version for param in params if param.requires_grad), 0)
 
 
-def _expect_unmoved(optimizer: Optimizer, versions: int) -> None:
+def _expect_unmoved(optimizer: Optimizer, version: int) -> None:
     expect(
-        _versions(optimizer) == versions,
+        _version(optimizer) == version,
         "optimizer",
         "one that calls its closure before it moves the weights, with SkipBadSteps",
         Words(type(optimizer).__name__),

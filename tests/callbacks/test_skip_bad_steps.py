@@ -221,11 +221,12 @@ def test_a_batch_that_cannot_be_saved_does_not_end_the_run(tmp_path):
 def test_kept_batches_and_buffers_have_a_limit(monkeypatch):
     monkeypatch.setattr(kept, "MAX_BATCH_BYTES", 1000)
     monkeypatch.setattr(kept, "MAX_BUFFER_BYTES", 1000)
-    batches = kept.KeptBatches()
+    batches = kept.KeptBatches(torch.zeros(100))
     for index in range(5):
         batches.add(torch.zeros(100), index)
     assert list(batches.on_cpu()) == [3, 4]
-    batches.add(large := torch.zeros(300), 5)
+    batches = kept.KeptBatches(large := torch.zeros(300))
+    batches.add(large, 5)
     assert batches.on_cpu()[5] is large
     module = nn.ModuleList([nn.BatchNorm1d(1000), nn.Module()])
     module[1].register_buffer("large", torch.zeros(200))

@@ -11,6 +11,7 @@ from typing import Any, TypeAlias
 import torch
 from lightning.pytorch import Trainer
 from torch import Tensor
+from torch._utils import _flatten_dense_tensors
 
 from lightning_sgd._tensors._rendezvous import reduce_step
 from lightning_sgd._tensors.distributed import gather
@@ -27,6 +28,8 @@ from lightning_sgd.functional.precision import accumulation_dtype
 
 MAX_TENSORS = 64
 """Squared norms on the device from which they are joined into one tensor."""
+MAX_JOINED = 2**14
+"""Gradients of up to so many elements are joined on a CPU, where a call costs more than their copy."""
 NO_GRADIENT = -1e-30
 """Marks a step without a gradient, as when it is skipped. It vanishes in a sum with the squares of other ranks."""
 
@@ -143,13 +146,19 @@ class GradientNorms(OptimizerReader[_Squares]):
 def squared_norm(params: list[Any], device: torch.device) -> _Squares:
     """Sum the squares of the gradients over the local shards."""
     by_groups: dict[tuple[Any, ...], list[Tensor]] = defaultdict(list)
+    small = []
     for param in params:
+        if _is_small(gradient := param.grad):
+            small.append(gradient)
+            continue
         placements = enumerate(param.placements) if is_sharded(param) else ()
         groups = [param.device_mesh.get_group(dim) for dim, x in placements if not x.is_replicate()]
         flat = flat_gradient(param)
         if flat is not None and flat.is_sparse:
             flat = flattened(flat.coalesce().values())  # same norm, dense
         by_groups[tuple(groups)] += [] if flat is None else [flat]
+    if small:
+        by_groups[()].append(_flatten_dense_tensors(small))
     # In manual optimization, this runs under the default dtype and the autocast of `training_step`.
     zero = torch.zeros((), dtype=accumulation_dtype(torch.get_default_dtype()), device=device)
     squares = {}
@@ -160,3 +169,13 @@ def squared_norm(params: list[Any], device: torch.device) -> _Squares:
             square = torch.nn.utils.get_total_norm(tensors or [zero]).float().square()
         squares[key] = square.to(zero)
     return squares
+
+
+def _is_small(gradient: Tensor | None) -> bool:
+    return (
+        type(gradient) is Tensor
+        and gradient.is_cpu
+        and gradient.dtype is torch.float32
+        and not gradient.is_sparse
+        and gradient.numel() <= MAX_JOINED
+    )
