@@ -208,6 +208,7 @@ bench: $(VENV)/.dev ## Benchmark every method beside its peers; those on Fashion
 	if [ -d /usr/share/datasets/fashion-mnist ]; then $(BIN)/python -m benchmarks.pretrained.rescaling && $(BIN)/python -m benchmarks.feature_collapse; fi
 	if [ -d /usr/share/datasets/fashion-mnist ]; then \
 		for name in batch_size_advice compression gradient_clipping priority_workloads; do $(BIN)/python -m benchmarks.$$name || exit 1; done; \
+		$(BIN)/python -m benchmarks.skip_bad_steps faults && \
 		$(BIN)/python -m benchmarks.wrong_labels --parts overhead published large && $(BIN)/python -m benchmarks.backdoors; fi
 
 netlab: $(VENV)/.dev ## Compare strategies on hosts with slow links, in network namespaces (Linux, root), 12 minutes

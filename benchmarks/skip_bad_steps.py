@@ -7,18 +7,19 @@ python -m benchmarks.skip_bad_steps overhead
 
 from __future__ import annotations
 
-import random
 import time
 from collections.abc import Callable
 from functools import partial
+from itertools import pairwise
 from statistics import fmean, median
 from tempfile import TemporaryDirectory
+from threading import Semaphore, Thread
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
 from lightning.pytorch import Callback, Trainer
-from lightning.pytorch.callbacks import LambdaCallback, SpikeDetection
+from lightning.pytorch.callbacks import SpikeDetection
 
 from benchmarks._shared import argument_parser, markdown, publish, silence
 from benchmarks.gradient_clipping import MLP, NUM_STEPS, train
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 
 NAN_STEPS = 150, 350, 550
 SEEDS = range(3)
+NUM_TIMED = 600
 CLIP_VALUE = 2.0
 """About what TailIndexMonitor names for this model."""
 QUIET: dict[str, Any] = {
@@ -107,57 +109,84 @@ def faults(options: Namespace, folder: str) -> str:
 
 
 def healthy(_: Namespace, folder: str) -> str:
-    """Count the skips in runs without a planted fault."""
+    """Count the skips in runs without a planted fault, and compare the losses where there are any."""
     from benchmarks._architectures import ARCHITECTURES
 
-    rows: list[list[object]] = [["Architecture", "Steps", "Skipped steps, by seed"]]
-    for name, make in ARCHITECTURES.items():
-        counts = []
-        for seed in SEEDS:
-            torch.manual_seed(seed)
-            task = make()
-            callback = SkipBadSteps()
-            trainer = Trainer(
-                max_epochs=task.epochs, callbacks=[callback], default_root_dir=folder, **QUIET
-            )
-            trainer.fit(task)
-            counts.append(str(num_skipped(callback)))
-        rows.append([name, trainer.global_step, ", ".join(counts)])
+    def run(name: str, seed: int, *callbacks: Callback) -> tuple[int, str]:
+        torch.manual_seed(seed)
+        task = ARCHITECTURES[name]()
+        trainer = Trainer(
+            max_epochs=task.epochs, callbacks=list(callbacks), default_root_dir=folder, **QUIET
+        )
+        trainer.fit(task)
+        task.eval()
+        loss = task.loss(task.net, *(column[:1024] for column in task.samples.tensors))
+        return trainer.global_step, f"{loss.item():.2f}"
+
+    rows: list[list[object]] = [
+        ["Architecture", "Steps", "Skipped steps", "Final loss", "Without the callback"]
+    ]
+    for name in ARCHITECTURES:
+        callbacks = [SkipBadSteps() for _ in SEEDS]
+        results = [run(name, seed, callbacks[seed]) for seed in SEEDS]
+        counts = list(map(num_skipped, callbacks))
+        losses = ["", ""]
+        if any(counts):
+            controls = [run(name, seed) for seed in SEEDS]
+            losses = [", ".join(loss for _, loss in each) for each in (results, controls)]
+        rows.append([name, results[0][0], ", ".join(map(str, counts)), *losses])
     return markdown(rows)
 
 
-def step_seconds(folder: str, callbacks: list[Callback], **settings: Any) -> float:
-    """Return the time from one step of the small transformer to the next, as the lower quartile of a short run."""
-    times: list[float] = []
-    clock = LambdaCallback(on_train_batch_start=lambda *_: times.append(time.perf_counter()))
-    torch.manual_seed(0)
-    trainer = Trainer(
-        max_steps=30, callbacks=[clock, *callbacks], default_root_dir=folder, **QUIET, **settings
-    )
-    trainer.fit(AdamLanguageModel(), datamodule=TextDataModule())
-    # Spikes are looked for from step 16 on.
-    return float(np.quantile(np.diff(times)[16:], 0.25))
+class Turns(Callback):
+    """Lets Trainers in several threads take one step each in turn, so that all see the same load of the machine."""
+
+    def __init__(self, own: Semaphore, following: Semaphore) -> None:
+        self.own = own
+        self.following = following
+        self.seconds: list[float] = []
+        self._began_at: float | None = None
+
+    def on_train_batch_start(self, *_: Any) -> None:
+        """Note the time of the last step, and wait for the next turn."""
+        if self._began_at is not None:
+            self.seconds.append(time.perf_counter() - self._began_at)
+            self.following.release()
+        self.own.acquire()
+        self._began_at = time.perf_counter()
+
+    def on_train_end(self, *_: Any) -> None:
+        """Let the next Trainer take its last step."""
+        self.following.release()
 
 
 def overhead(_: Namespace, folder: str) -> str:
-    """Time short runs in turns of random order, and compare each with the plain run of its turn."""
-    run = partial(step_seconds, folder)
-    runs: dict[str, Callable[[], float]] = {
-        "Nothing": lambda: run([]),
-        "Nothing, again": lambda: run([]),
-        "`SkipBadSteps`": lambda: run([SkipBadSteps()]),
-        "`gradient_clip_val=1.0`": lambda: run([], gradient_clip_val=1.0),
-        "Lightning's `SpikeDetection`": lambda: run([SpikeDetection(atol=1e9)]),
+    """Time the steps of the small transformer, each against the plain step of the same turn."""
+    additions: dict[str, dict[str, Any]] = {
+        "Nothing": {},
+        "`SkipBadSteps`": {"callbacks": [SkipBadSteps()]},
+        "`gradient_clip_val=1.0`": {"gradient_clip_val": 1.0},
+        "Lightning's `SpikeDetection`": {"callbacks": [SpikeDetection(atol=1e9)]},
+        "Nothing, again": {},
     }
-    order = random.Random(0)
-    turns = [
-        {name: runs[name]() for name in order.sample(list(runs), len(runs))} for _ in range(60)
-    ]
+    turns = [Semaphore(index == 0) for index in range(len(additions))]
+    clocks = [Turns(own, following) for own, following in pairwise([*turns, turns[0]])]
+    threads = []
+    for clock, settings in zip(clocks, additions.values(), strict=True):
+        torch.manual_seed(0)
+        callbacks = [clock, *settings.pop("callbacks", ())]
+        trainer = Trainer(
+            max_steps=NUM_TIMED, callbacks=callbacks, default_root_dir=folder, **QUIET, **settings
+        )
+        threads.append(Thread(target=trainer.fit, args=(AdamLanguageModel(), TextDataModule())))
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
     rows = [["Added", "Step", "Ratio"]]
-    for name in runs:
-        seconds = median(turn[name] for turn in turns)
-        ratio = median(turn[name] / turn["Nothing"] for turn in turns)
-        rows.append([name, f"{1000 * seconds:.2f} ms", f"{ratio:.3f}"])
+    for name, clock in zip(additions, clocks, strict=True):
+        ratio = median(np.divide(clock.seconds, clocks[0].seconds))
+        rows.append([name, f"{1000 * median(clock.seconds):.2f} ms", f"{ratio:.3f}"])
     return markdown(rows)
 
 

@@ -76,8 +76,11 @@ def test_the_readme_counts_the_papers(pages, tables, root):
     counts = re.findall(r"\d+", tables.papers.table(root / "docs/results").summary())
     sentence = re.search(r"Of \d+ papers.*", pages[root / "README.md"])[0]
     assert re.findall(r"\d+", sentence) == counts
+    num_papers = len({method.paper.url for method in CATALOGUE})
     for page in "README.md", "docs/evidence.md":
-        assert re.search(rf"The {counts[0]} papers \w+ {len(CATALOGUE)} method", pages[root / page])
+        assert re.search(
+            rf"The {num_papers} papers \w+ {len(CATALOGUE)} method", pages[root / page]
+        )
 
 
 def test_the_page_of_monitors_starts_with_all_of_them(pages, root):

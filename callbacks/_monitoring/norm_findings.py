@@ -13,6 +13,7 @@ from torch.optim import SGD, Adam, AdamW
 
 from lightning_sgd._lightning.namespaces import is_overridden
 from lightning_sgd._run.finding import Finding, diverged, sentences
+from lightning_sgd._run.protocols import skips_bad_steps
 from lightning_sgd.callbacks._monitoring.recorders.optimizer_reader import (
     ShortBatch,
     hooks_get_votes,
@@ -29,12 +30,14 @@ class Clipping(NamedTuple):
     Attributes:
         threshold: On the norm, if the Trainer has one.
         kinds: The classes of the optimizers; empty if the module may apply the threshold in its own way.
+        is_skipping: Whether severe spikes are skipped.
     """
 
     threshold: float | None = None
     kinds: tuple[type, ...] = ()
     is_possible: bool = True
     is_automatic: bool = True
+    is_skipping: bool = False
 
     @classmethod
     def of(cls, trainer: Trainer) -> Clipping:
@@ -43,7 +46,10 @@ class Clipping(NamedTuple):
         is_own = hooks_get_votes(trainer) or is_overridden("configure_gradient_clipping", module)
         kinds = () if is_own else tuple(map(type, trainer.optimizers))
         threshold = trainer.gradient_clip_val if by_norm else None
-        return cls(threshold, kinds, not hooks_get_votes(trainer), module.automatic_optimization)
+        is_possible = not hooks_get_votes(trainer)
+        return cls(
+            threshold, kinds, is_possible, module.automatic_optimization, skips_bad_steps(trainer)
+        )
 
     def judge(
         self, norms: NormHistory, short_batches: Mapping[int, ShortBatch], index: int, of: str
@@ -145,13 +151,13 @@ class Clipping(NamedTuple):
         )
         if not self.is_possible:
             return finding
-        if self._is_enough(value) or not _has_severe_spike(norms):
+        if self._is_enough(value) or self.is_skipping or not _has_severe_spike(norms):
             return replace(finding, action=self._suggest(value, of))
         cost = f" ({fraction:.0%} of steps exceed it)" if fraction > NOTICEABLE else ""
         return replace(
             finding,
             severity="warning",
-            action=f"Set {self._setting(value)}{cost}.",
+            action=f"Set {self._setting(value)}{cost}, or add `SkipBadSteps`.",
             details=f"A threshold of {value:g} clips about {fraction:.0%} of the other steps.",
         )
 
@@ -195,7 +201,7 @@ def divergence_finding(norms: NormHistory, num_optimizers: int) -> Finding:
         return diverged(summary, step=step, has_grown=None)
     if len(norms.recent) < 2:
         return diverged(f"{said}.", step=step, has_grown=None)
-    advice = "Check that step's data and loss for NaN; `HardSampleMonitor` names the sample."
+    advice = "Add `SkipBadSteps` to skip such a step and save its batch; `HardSampleMonitor` names the sample."
     return diverged(f"{said}. It had not grown before.", action=advice, step=step, has_grown=False)
 
 

@@ -10,6 +10,7 @@ from lightning.pytorch import Trainer
 
 from lightning_sgd._capture.row_values import as_array
 from lightning_sgd._run.finding import Finding, sentences
+from lightning_sgd._run.protocols import skips_bad_steps
 from lightning_sgd._run.run import Run
 from lightning_sgd._tensors.batches import leaves
 from lightning_sgd.callbacks._monitoring.origins import Samples, describe_classes, loading
@@ -81,6 +82,8 @@ def find_failures(trainer: Trainer, table: SampleTable) -> Finding:
         action = "Check the data there, or lower the learning rate."
     else:
         action = "Check the data there."
+    if not skips_bad_steps(trainer):
+        action += " `SkipBadSteps` trains past them."
     return Finding(
         severity="warning",
         code="non_finite_loss",

@@ -21,5 +21,6 @@ CLAIMS: tuple[Claim, ...] = (
 WITHOUT_CLAIM = {
     "elastic_local_sgd": "DiLoCo's claim is listed under Local SGD; `benchmarks/elastic` measures recovery from faults",
     "sharded_step": "its paper promises less memory at equal traffic, which `benchmarks/sharded_step.py` counts",
+    "skip_bad_steps": "its paper's claims concern generative models; `benchmarks/skip_bad_steps.py` plants faults",
 }
 """Methods that no reproduction tests, by their keys in the catalogue, and why."""

@@ -81,7 +81,7 @@ def result(summary: str, *, action: str | None = None, details: str = "") -> Fin
 def diverged(
     summary: str,
     *,
-    action: str = "Check the data for NaN, or try a lower learning rate.",
+    action: str = "Check the data for NaN, add `SkipBadSteps`, or try a lower learning rate.",
     details: str = "",
     **values: object,
 ) -> Finding:

@@ -167,6 +167,12 @@ class SkipsSteps(Protocol):
         """Return the ranks that take the present step with this one."""
 
 
+def skips_bad_steps(trainer: Trainer) -> bool:
+    """Return whether the run has ``SkipBadSteps``, which findings then need not recommend."""
+    callbacks: list[object] = trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
+    return any(getattr(each, "skips_bad_steps", False) for each in callbacks)
+
+
 @runtime_checkable
 class LooksAtIntervals(Protocol):
     """A callback that takes periodic measurements."""

@@ -87,7 +87,7 @@ class FiniteMeans(Collectives):
         return NonFiniteError(
             f"The exchange of {place(purpose, step)} would spread a NaN or an infinity from rank"
             f"{'s' * (',' in ranks)} {ranks or 'unknown'}. Check the data and the hardware there, lower the learning "
-            "rate or clip the gradients, and resume from the last checkpoint, which is kept."
+            "rate or add `SkipBadSteps`, and resume from the last checkpoint, which is kept."
         )
 
 

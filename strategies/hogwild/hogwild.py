@@ -360,8 +360,8 @@ class HogwildStrategy(EqualReplicasStrategy):
         name = next((name for name, p in self._module.named_parameters() if p is broken), "?")
         warn_at_user_line(
             f"Rank {self.global_rank} applied a non-finite gradient of `{name}` in its step {replica.num_steps}, "
-            "which corrupts the model that all processes share. Check that batch or lower the learning rate, and "
-            "resume from an earlier checkpoint."
+            "which corrupts the model that all processes share. Check that batch, add `SkipBadSteps` or lower the "
+            "learning rate, and resume from an earlier checkpoint."
         )
 
     def own_metrics(self) -> dict[str, float]:

@@ -29,6 +29,7 @@ LIMITS = {
     "HardSampleMonitor": (0, 4),  # the same check
     "TailAveraging": (0, 1),  # begins to average, and looks for infinite entries once
     "AdversarialTraining": (2, 2),
+    "SkipBadSteps": (1, 1),
     "BatchSizeDoubling": (0, 1),  # doubles, and logs that
     "LocalSGDStrategy": (0, 3),  # averages weights, and compares and averages buffers
     "LocalSGDStrategy-drift": (0, 6),  # also checks the mean, and exchanges the corrections

@@ -18,6 +18,7 @@ def papers(tables):
 
 def test_every_paper_has_one_row(papers):
     urls = [find(row.method).paper.url for row in papers.HEADLINES]
+    urls.append(find("skip_bad_steps").paper.url)  # whose claims are about another subject
     assert sorted(urls) == sorted({method.paper.url for method in CATALOGUE})
 
 

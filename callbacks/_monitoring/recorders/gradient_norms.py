@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from copy import deepcopy
 from dataclasses import asdict
-from functools import partial
+from functools import partial, reduce
 from typing import Any, TypeAlias
 
 import torch
@@ -160,14 +160,16 @@ def squared_norm(params: list[Any], device: torch.device) -> _Squares:
     if small:
         by_groups[()].append(_flatten_dense_tensors(small))
     # In manual optimization, this runs under the default dtype and the autocast of `training_step`.
-    zero = torch.zeros((), dtype=accumulation_dtype(torch.get_default_dtype()), device=device)
+    dtype = accumulation_dtype(torch.get_default_dtype())
     squares = {}
     for key, tensors in (by_groups or {(): []}).items():
-        if tensors and all(x.is_cpu and x.itemsize >= 4 for x in tensors):
-            square = torch.stack([x.dot(x) for x in tensors]).sum()  # faster than a norm
+        if not tensors:
+            square = torch.zeros((), device=device)
+        elif all(x.is_cpu and x.itemsize >= 4 for x in tensors):
+            square = reduce(torch.add, (x.dot(x) for x in tensors))  # faster than a norm
         else:
-            square = torch.nn.utils.get_total_norm(tensors or [zero]).float().square()
-        squares[key] = square.to(zero)
+            square = torch.nn.utils.get_total_norm(tensors).float().square()
+        squares[key] = square.to(device, dtype)
     return squares
 
 
