@@ -194,6 +194,7 @@ CLAIMS: dict[str, list[Claim]] = {
     "BatchSizeDoubling": [
         (rf"^{NUMBER} steps instead of {NUMBER} .* had {NUMBER} samples", _doubled),
     ],
+    "SkipBadSteps": [(r"^no step was skipped", lambda log: [])],
     "TrajectoryRegularization": [(rf"^{NUMBER} steps in {NUMBER} stages", _stages)],
     "AdversarialTraining": [
         (rf"{NUMBER} training batches", lambda log: [log.num_steps]),
@@ -297,6 +298,7 @@ def trainings():
     return {
         tuple(alone): {"callbacks": callbacks},
         ("HardSampleMonitor",): {"callbacks": [lightning_sgd.HardSampleMonitor(save_figure=False)]},
+        ("SkipBadSteps",): {"callbacks": [lightning_sgd.SkipBadSteps()]},
         ("BatchSizeDoubling",): {"callbacks": [lightning_sgd.BatchSizeDoubling(every_n_steps=3)]},
         ("CurvatureMonitor",): {
             "callbacks": [lightning_sgd.CurvatureMonitor(max_overhead=None)],
