@@ -45,7 +45,15 @@ class SkipBadSteps(Reporter, TrainerCallback):
     48 of the last 64 steps were bad, the run ends with a ``RuntimeError``.
 
     ``findings`` has the steps, with the ranks and the layer that caused them. The batches of the first five are saved
-    in ``bad_batches`` in the run's folder. ``skipped/steps`` is their number so far.
+    in ``bad_batches`` in the run's folder.
+
+    .. list-table::
+        :header-rows: 1
+
+        * - key
+          - meaning
+        * - ``skipped/steps``
+          - skipped steps so far, added up over replicas that skip alone
 
     Cost: one read of the gradient and one wait for the device per step, and a copy of the batch and of small buffers.
 
@@ -67,6 +75,7 @@ class SkipBadSteps(Reporter, TrainerCallback):
         self._log = SkipLog()
         self._guard: StepGuard | None = None
         self._attached = ExitStack()
+        self._last_logged: tuple[int, int] | None = None  # the step and the count
         self._result_store = ResultStore()
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
@@ -84,6 +93,7 @@ class SkipBadSteps(Reporter, TrainerCallback):
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Begin to judge the steps."""
         preflight(trainer, self)
+        self._last_logged = None
         folder = path_of(gather_texts(trainer, log_folder(trainer))[0], FOLDER)
         self._guard = guard = StepGuard(trainer, self._histories, self._log, folder)
         if isinstance(trainer.strategy, SkipsSteps):
@@ -188,7 +198,10 @@ class SkipBadSteps(Reporter, TrainerCallback):
         self._guard = None
 
     def _log_count(self, trainer: Trainer, num_uncounted: int) -> None:
-        log_metrics(trainer, {"skipped/steps": float(self._log.count)}, num_uncounted)
+        entry = trainer.global_step, self._log.count
+        if entry != self._last_logged:  # as it may be at the end of training
+            self._last_logged = entry
+            log_metrics(trainer, {"skipped/steps": float(self._log.count)}, num_uncounted)
 
     def _warn(self, trainer: Trainer) -> None:
         if self._log.count:

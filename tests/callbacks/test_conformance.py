@@ -5,6 +5,12 @@ from __future__ import annotations
 import pytest
 from support import callback_checks as checks
 from support import callback_interruptions as interruptions
+from support.callback_training import Training
+
+from lightning_sgd.catalogue import plugins
+
+WITHOUT_ARGUMENTS = [each for each in plugins("callback") if each.name == "SkipBadSteps"]
+WITH_ARGUMENTS = [each for each in plugins("callback") if each not in WITHOUT_ARGUMENTS]
 
 
 @pytest.mark.compatible("training stays bitwise identical")
@@ -36,8 +42,16 @@ def test_a_failing_module_is_seen(subject, tmp_path):
 
 
 @pytest.mark.compatible("two instances")
+@pytest.mark.parametrize("plugin", WITH_ARGUMENTS, ids=lambda plugin: plugin.name)
 def test_two_instances_keep_their_states_apart(subject, tmp_path):
     checks.check_two_instances(subject, tmp_path)
+
+
+@pytest.mark.compatible("two instances", "refused")
+@pytest.mark.parametrize("plugin", WITHOUT_ARGUMENTS, ids=lambda plugin: plugin.name)
+def test_a_second_instance_without_arguments_is_rejected(subject, tmp_path):
+    with pytest.raises(RuntimeError, match="more than one stateful callback"):
+        Training(tmp_path, subject.make(), subject.make()).run()
 
 
 @pytest.mark.compatible("fit twice with one object")

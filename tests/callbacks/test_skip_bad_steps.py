@@ -173,7 +173,7 @@ def test_the_finding_names_steps_causes_and_layers(tmp_path):
     norms = {k: nn.utils.get_total_norm([p.grad for p in net[k].parameters()]) for k in (0, 1, 3)}
     assert layers[1] == f"net.{max(norms, key=norms.get)}"
     logged = np.genfromtxt(f"{logger.log_dir}/metrics.csv", delimiter=",", skip_header=1)
-    assert logged.tolist() == [[1, 9], [1, 19], [3, 29], [4, 39], [4, 39]]
+    assert logged.tolist() == [[1, 9], [1, 19], [3, 29], [4, 39]]
     assert training.callback_metrics["skipped/steps"] == 4
 
 
