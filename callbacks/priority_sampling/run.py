@@ -32,6 +32,7 @@ from lightning_sgd._run.finding import (
     with_caveat,
     with_details,
 )
+from lightning_sgd._run.protocols import skips_bad_steps
 from lightning_sgd._tensors.batches import clone_batch
 from lightning_sgd._tensors.devices import to_host
 from lightning_sgd._tensors.distributed import gather_numbers
@@ -366,8 +367,8 @@ class PriorityRun:
         return [finding, hard_class]
 
     def find_divergence(self) -> Finding | None:
-        """Return that no score is finite any more, if so."""
-        if not self._has_diverged:
+        """Return that no score is finite any more, if so, and unless such a step is skipped."""
+        if not self._has_diverged or skips_bad_steps(self.module.trainer):
             return None
         return diverged("training diverged: no score of the last batch is finite.")
 

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.parameter import is_lazy
 
 from lightning_sgd._tensors.batches import clone_batch, map_leaves, tensors_in
@@ -43,9 +44,11 @@ class KeptBuffers:
     def __init__(self, module: nn.Module) -> None:
         self._places = _choose_places(module)
         self._copies: dict[_Place, Tensor] = {}
+        self._lazy_norms = [each for each in module.modules() if isinstance(each, _NormBase)]
 
     def keep(self) -> None:
         """Copy the present values."""
+        self._lazy_norms = [each for each in self._lazy_norms if any(map(is_lazy, each.buffers()))]
         present = {place: x for place in self._places if (x := place.values) is not None}
         if present.keys() == self._copies.keys() and all(
             _are_alike(values, self._copies[place]) for place, values in present.items()
@@ -56,6 +59,9 @@ class KeptBuffers:
 
     def restore(self) -> None:
         """Restore the statistics, and those other buffers that are no longer finite."""
+        for layer in self._lazy_norms:  # which had no statistics to copy
+            if not any(map(is_lazy, layer.buffers())):
+                layer.reset_running_stats()
         for place, copy in self._copies.items():
             values = place.values
             if values is None or not _are_alike(values, copy):

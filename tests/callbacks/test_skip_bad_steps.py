@@ -270,6 +270,43 @@ def test_the_statistics_of_an_average_leave_out_a_nan(tmp_path):
     torch.testing.assert_close(module.net[1].running_mean, expected, atol=0.05, rtol=0)
 
 
+def test_a_lazy_layer_survives_a_nan_in_its_first_batch(tmp_path):
+    batches = make_batches(4, {0: NAN})
+    lazy = Classifier()
+    lazy.net[1] = nn.LazyBatchNorm1d()
+    ours, _ = fit(tmp_path, lazy, batches)
+    expected, _ = fit(tmp_path, Classifier(), batches[1:], skips=False)
+    assert_identical(state_of(ours), state_of(expected))
+
+
+def test_the_findings_of_others_recommend_it_only_where_it_is_missing(tmp_path):
+    def spikes(*, skips):
+        monitor = lightning_sgd.TailIndexMonitor(save_figure=False, max_overhead=None)
+        fit(tmp_path, Classifier(), make_batches(bad={30: SPIKE}), skips=skips, callbacks=[monitor])
+        return next(each for each in monitor.findings if each.code == "gradient_spikes")
+
+    missing, present = spikes(skips=False), spikes(skips=True)
+    assert (missing.severity, present.severity) == ("warning", "info")
+    assert "SkipBadSteps" in missing.action
+    assert "SkipBadSteps" not in present.action
+
+
+def test_a_skipped_last_batch_is_no_divergence_to_priority_sampling(tmp_path):
+    class Spoiled(Classifier):
+        def training_step(self, batch, batch_idx):
+            factor = torch.nan if batch_idx == 3 else 1.0
+            return nn.functional.cross_entropy(self.net(factor * batch[0]), batch[1])
+
+    samples = [
+        sample for x, labels, *_ in make_batches(4) for sample in zip(x, labels, strict=True)
+    ]
+    sampling = lightning_sgd.PrioritySampling(save_figure=False)
+    training = trainer(tmp_path, callbacks=[sampling, SkipBadSteps()])
+    with pytest.warns(UserWarning, match="not finite"):
+        training.fit(Spoiled(), DataLoader(samples, batch_size=16))
+    assert [each.code for each in sampling.findings if each.severity == "warning"] == []
+
+
 def test_a_graph_from_before_a_bad_step_can_still_be_used(tmp_path):
     class Adversarial(Manual):
         def training_step(self, batch):

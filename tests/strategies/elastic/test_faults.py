@@ -27,7 +27,7 @@ from support.elastic import (
 from support.waiting import wait_until, wait_until_stopped
 from torch.utils.data import DataLoader
 
-from lightning_sgd import ResumableDataLoader
+from lightning_sgd import ResumableDataLoader, SkipBadSteps
 from lightning_sgd.strategies.elastic_local_sgd import addresses
 from lightning_sgd.strategies.elastic_local_sgd.link import Link, LinkError
 
@@ -51,6 +51,24 @@ def with_restart(job, victim, held_at, fault, **settings):
     job.mark_late(victim)
     replicas[victim] = job.replica(victim, callbacks=callbacks, **settings)
     return [replicas[index].result() for index in range(3)]
+
+
+class SpoiledNet(Net):
+    def training_step(self, batch, batch_idx):
+        if (self.trainer.strategy.replica_id, self.global_step) == (1, 9):
+            batch = [batch[0] * torch.nan, *batch[1:]]
+        return super().training_step(batch, batch_idx)
+
+
+@pytest.mark.full_matrix
+@pytest.mark.filterwarnings("ignore:SkipBadSteps found")
+def test_a_replica_that_skips_a_nan_stays_and_keeps_that_record_to_itself(job):
+    model = partial(SpoiledNet, batch_norm=True)
+    fault = {"callbacks": [At(6, die)]}
+    results = with_restart(job, 0, 13, fault, model=model, callbacks=[SkipBadSteps()])
+    assert_identical(*results)
+    assert summary(results[1]["events"]) == [*START, (8, 0, "lost"), (16, 0, "joined")]
+    assert [each["metrics"]["skipped/steps"] for each in results] == [0, 1, 0]
 
 
 @pytest.mark.parametrize(
