@@ -101,6 +101,19 @@ def test_ranks_that_share_a_gradient_skip_together(name, tmp_path):
     assert "step_0_rank_0.pt" not in names
 
 
+def test_ddp_ranks_agree_even_if_their_gradients_differ(tmp_path):
+    class Faulty(Classifier):
+        def on_after_backward(self):
+            if (self.global_rank, self.global_step) == (1, 5):
+                self.net[0].weight.grad[0, 0] = torch.inf
+
+    ours = results(tmp_path, DDPStrategy, {}, module=Faulty)
+    expected = results(tmp_path, DDPStrategy, {}, dropped={5}, skips=False)
+    for mine, theirs in zip(ours, expected, strict=True):
+        assert_identical(mine["state"], theirs["state"])
+        assert values_of(mine)["layers"] == ["net.0"]
+
+
 ALONE = {
     "local_sgd": (partial(LocalSGDStrategy, period=4), {}),
     "int2": (partial(LocalSGDStrategy, period=4, compression="int2"), {}),
