@@ -31,8 +31,8 @@ class _Place(NamedTuple):
     @property
     def values(self) -> Tensor | None:
         """Its present values; ``None`` if it has none that can be copied."""
-        buffer = self.layer._buffers.get(self.name)
-        if buffer is None or is_lazy(buffer) or buffer.layout != torch.strided:
+        buffer = getattr(self.layer, self.name, None)
+        if not isinstance(buffer, Tensor) or is_lazy(buffer) or buffer.layout != torch.strided:
             return None
         # Not `detach`: a graph that is still to be used would notice the edit.
         return local_part(buffer.data)
@@ -74,8 +74,9 @@ def _choose_places(module: nn.Module) -> list[_Place]:
     statistics = []
     sizes = {}
     for layer in module.modules():
-        is_norm = any(name.endswith(STATISTICS) for name in layer._buffers)
-        for name in layer._buffers:
+        names = [name for name, _ in layer.named_buffers(recurse=False)]
+        is_norm = any(name.endswith(STATISTICS) for name in names)
+        for name in names:
             place = _Place(layer, name, is_norm)
             if is_norm:
                 statistics.append(place)
