@@ -213,12 +213,6 @@ class AllToAll(Collectives):
             self._count(*all_reduce_traffic(values.nbytes, self.num_ranks))
         return values
 
-    def mean_of_numbers(self, values: Tensor, step: int) -> list[float]:
-        """Average a short vector in two turns, however many ranks there are."""
-        self.gather_hashes(0, Purpose.STATE, step)
-        sums = self.all_reduce_sum(values, Purpose.GRADIENTS, step)
-        return (self.read([sums], Purpose.GRADIENTS, step)[0] / self.num_ranks).tolist()
-
     def _release(self) -> list[object]:
         self._control = None
         return super()._release()

@@ -30,6 +30,7 @@ LIMITS = {
     "TailAveraging": (0, 1),  # begins to average, and looks for infinite entries once
     "AdversarialTraining": (2, 2),
     "SkipBadSteps": (1, 1),
+    "SkipBadSteps-sharded": (3, 3),  # with those of ShardedStepStrategy
     "BatchSizeDoubling": (0, 1),  # doubles, and logs that
     "LocalSGDStrategy": (0, 3),  # averages weights, and compares and averages buffers
     "LocalSGDStrategy-drift": (0, 6),  # also checks the mean, and exchanges the corrections
@@ -93,6 +94,10 @@ CASES.append(param("LocalSGDStrategy-int2", INT2))
 CASES.append(
     param("ShardedStepStrategy-full", quiet_case("ShardedStepStrategy", full_gradients=True))
 )
+SKIPPING = quiet_case("ShardedStepStrategy")
+SKIPPING["trainer"]["callbacks"] = [of("SkipBadSteps")]
+CASES.append(param("SkipBadSteps-sharded", SKIPPING))
+CASES[-1].marks.append(pytest.mark.full_matrix)
 
 
 @pytest.mark.parametrize(("name", "case"), CASES)

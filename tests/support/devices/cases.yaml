@@ -46,8 +46,6 @@ variants:
     - {attack: *attack, objective: fast, ratio: 0.5, trainer: &two {devices: 2}}
   BatchSizeDoubling:
     - {every_n_steps: null, every_n_epochs: 1, trainer: *two}
-  SkipBadSteps:
-    - {trainer: *two}
   CriticalBatchSizeMonitor:
     - {num_batches: 16}  # the default, with which `auto` records the steps
     - {num_batches: 16, trainer: *two}
