@@ -373,6 +373,18 @@ def test_a_resumed_run_decides_and_reports_alike(tmp_path):
     assert again.state_dict() == subject.state_dict()
 
 
+def test_the_record_of_a_checkpoint_keeps_its_format():
+    """The stored checkpoint of the shared suite has no skipped step."""
+    step = {"step": 7, "cause": "spike", "ranks": [2, 3], "layer": "net.0", "ratio": 20.0}
+    state = {
+        "histories": {0: {"recent": [1.0], "were_bad": [True]}},
+        "skips": {2: {"count": 1, "first": [step]}},
+    }
+    subject = SkipBadSteps()
+    subject.load_state_dict(state)
+    assert subject.state_dict() == state
+
+
 def test_the_plugin_can_be_pickled_during_training(tmp_path):
     """A data module pickles its trainer for spawned loader workers."""
     copies = []
