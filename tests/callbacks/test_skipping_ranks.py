@@ -203,7 +203,10 @@ def test_byzantine_judges_the_aggregate(tmp_path):
 )
 def test_many_bad_steps_of_one_rank_end_all_ranks(make, tmp_path):
     bad = {1: dict.fromkeys(range(10, 200), NAN)}
-    logger = lambda: {"logger": CSVLogger(tmp_path, version=0)}  # noqa: E731
+
+    def logger():
+        return {"logger": CSVLogger(tmp_path, version=0)}
+
     first, second = outcomes(tmp_path, make, bad, num=200, settings=logger)
     assert "At step 57, the loss on rank 1 was not finite" in second.error
     assert "rank 1" in first.error

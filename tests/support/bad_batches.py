@@ -14,6 +14,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader
 
 from lightning_sgd import SkipBadSteps
+from support.sharding import whole
 from support.training import trainer
 
 NAN, SPIKE, NAN_GRADIENT = "nan", "spike", "nan gradient"
@@ -132,7 +133,6 @@ def state_of(training):
     """All that a step changes, with whole tensors."""
     optimizers = [each.state_dict()["state"] for each in training.optimizers]
     state = [dict(training.lightning_module.state_dict()), optimizers]
-    whole = lambda x: x.full_tensor() if hasattr(x, "full_tensor") else x.clone()  # noqa: E731
     return torch.utils._pytree.tree_map_only(torch.Tensor, whole, state)
 
 
