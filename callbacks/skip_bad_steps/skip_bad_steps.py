@@ -37,7 +37,7 @@ FOLDER = "bad_batches"
 class SkipBadSteps(Reporter, TrainerCallback):
     """Skip optimizer steps whose gradient is not finite or is a severe spike, and report their cause.
 
-    A severe spike is a gradient norm, before clipping, of at least 16 times the median of the last 64 steps, and far
+    A severe spike is a gradient norm, before clipping, of more than 16 times the median of the last 64 steps, and far
     outside of their spread. A skipped step changes neither the weights, the optimizer state nor the running statistics
     of normalization layers. ``global_step`` and the schedulers advance, as when a ``GradScaler`` skips a step.
 

@@ -160,7 +160,7 @@ def everything(folder, rank):
         for use_orig_params in (False, True):
             wrapped = Regression(sgd)
             wrapped.net = fsdp1(network(), use_orig_params)
-            for name in (*MEASURING, *RECORDING, *REFUSED, "TailAveraging"):
+            for name in (*MEASURING, *RECORDING, *REFUSED, "TailAveraging", "SkipBadSteps"):
                 found[name, use_orig_params] = refused_by_hook(name, wrapped)
     return found
 
@@ -330,7 +330,7 @@ def test_what_needs_whole_gradients_is_refused_with_a_remedy(found, plugin):
 
 
 @pytest.mark.ranks
-@chosen([*MEASURING, *RECORDING, *REFUSED, "TailAveraging"])
+@chosen([*MEASURING, *RECORDING, *REFUSED, "TailAveraging", "SkipBadSteps"])
 @pytest.mark.parametrize(
     "use_orig_params",
     [
