@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import math
 from collections.abc import Mapping
 from pathlib import Path
@@ -13,6 +12,7 @@ from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.spelling import closest
 from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd._run._message import MessageLike
 from lightning_sgd._run.finding import Finding, diverged, result, with_details
@@ -303,7 +303,7 @@ def find_tensor(tensors: Mapping[str, Any], name: str) -> Tensor:
 
 
 def _nearest(name: str | None, names: Mapping[str, object]) -> str:
-    near = difflib.get_close_matches(str(name), names, n=3, cutoff=0.3) or list(names)[:3]
+    near = closest(name, names, limit=3, cutoff=0.3) or list(names)[:3]
     return f"Similar ones are {', '.join(near)}." if near else "There is none."
 
 

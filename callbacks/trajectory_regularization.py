@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 from lightning.pytorch import LightningModule, Trainer
+from rich.filesize import decimal
 from torch import Tensor
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
@@ -236,7 +237,7 @@ class TrajectoryRegularization(Reporter, TrainerCallback):
         params = [param for loop in self._loops for param in loop.params if param.requires_grad]
         memory = "one copy of the trainable parameters"  # lazy modules have no shapes yet
         if not any(map(is_lazy, params)):
-            memory = f"{sum(p.numel() * p.element_size() for p in params) / 2**20:.1f} MiB"
+            memory = decimal(sum(p.numel() * p.element_size() for p in params))
         decay = "falling as 1/(k + 1)" if self.inner_lr_decay == "harmonic" else "constant"
         how = f" with a learning rate {decay} and a pull of strength {', '.join(strengths)}"
         return (

@@ -104,7 +104,7 @@ def test_a_pipe_as_on_windows_takes_any_text(monkeypatch):
     monkeypatch.setattr(sys, "stdout", pipe)
     speak_to_any_terminal()
     pipe.write("ε ≤ 2 × 3")
-    assert pipe.buffer.getvalue().decode("cp1252") == "epsilon <= 2 × 3"
+    assert pipe.buffer.getvalue().decode("cp1252") == r"\u03b5 \u2264 2 × 3"
 
 
 @pytest.mark.drill

@@ -9,27 +9,7 @@ import pytest
 from rich.console import Console
 from rich.table import Table
 
-from lightning_sgd._system.terminal import Name, console, printable, spell
-
-SPELLINGS = {
-    "wₜ₊₁ = uₜ − η₁ gₜ": "w_(t+1) = u_t - eta_1 g_t",
-    "κ̃² ≤ Ω, x⁻¹ → ∞": "kappa~^2 <= Omega, x^(-1) -> inf",
-    "„naïve“ – ½ …": '"naive" - 1/2 ...',
-    "⟨w, x⟩ in 5 µs": "<w, x> in 5 us",
-    "中": "?",
-    "plain": "plain",
-}
-
-
-@pytest.mark.parametrize(("text", "spelt"), SPELLINGS.items())
-def test_spellings_in_ascii(text, spelt):
-    assert spell(text, "ascii") == spelt
-
-
-def test_what_an_encoding_has_stays_as_it_is():
-    assert spell("naïve – ½ … α", "cp1252") == "naïve – ½ … alpha"
-    assert spell("naïve – α 中", "utf-8") == "naïve – α 中"
-    assert spell("\ud800", "utf-8") == "?", "half a character, as JSON may hold it"
+from lightning_sgd._system.terminal import Name, console, printable
 
 
 @pytest.mark.parametrize(
@@ -47,7 +27,7 @@ def test_the_standard_output_never_fails(monkeypatch):
     monkeypatch.setattr(sys, "stdout", stream)
     console().print("α – 中")
     stream.flush()
-    assert stream.buffer.getvalue() == b"alpha - ?\n"
+    assert stream.buffer.getvalue() == rb"\u03b1 \u2013 \u4e2d" + b"\n"
 
 
 def test_names_in_tables_are_broken_after_signs_not_within_words():

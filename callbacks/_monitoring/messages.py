@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple, TypeVar
 
 from lightning.pytorch.utilities import rank_zero_info
+from rich.filesize import decimal
 
 from lightning_sgd._run.finding import Finding
 from lightning_sgd.callbacks._monitoring.look_schedule import LookSchedule
@@ -36,7 +37,7 @@ def describe_cost(seconds: float, num_bytes: float) -> str:
         ('about 12.3 s and up to 4.2 MB', 'about 20.0 ms')
     """
     duration = f"{seconds:.1f} s" if seconds >= 1 else f"{1e3 * seconds:.1f} ms"
-    memory = f"{num_bytes / 1e9:.3g} GB" if num_bytes >= 999.5e6 else f"{num_bytes / 1e6:.3g} MB"
+    memory = decimal(round(num_bytes))
     return " and ".join(
         text
         for text, known in ((f"about {duration}", seconds), (f"up to {memory}", num_bytes))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import json
 import math
 import os
@@ -25,7 +26,6 @@ from lightning_sgd._tensors.batches import leaves
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks._monitoring.origins import Origins, loading, origins_in, path_in
-from lightning_sgd.callbacks.hard_sample_monitor import _csv_rows
 from lightning_sgd.callbacks.hard_sample_monitor.findings import failed_samples
 from lightning_sgd.callbacks.hard_sample_monitor.table import SampleTable
 
@@ -114,33 +114,32 @@ def _write_table(
     table: SampleTable, path: Path, origins: Origins, first: Sequence[int] = ()
 ) -> None:
     columns = _columns(table, origins)
-    with path.open("wb") as file:
-        file.write(f"index,{','.join(columns)}{',path' if origins.files else ''}\n".encode())
-        for part in map(Tensor.numpy, table.ranking(first=first).split(ROWS_PER_WRITE)):
-            lines = _lines(part, *(x.numpy().take(part) for x in columns.values()))
+    header = ["index", *columns]
+    if origins.files:
+        header.append("path")
+    with path.open("w", encoding="utf-8", errors="backslashreplace", newline="") as file:
+        writer = csv.writer(file, lineterminator="\n")
+        writer.writerow(header)
+        for part in table.ranking(first=first).split(ROWS_PER_WRITE):
+            is_visited = table.counts[part] > 0
+            cells = [_cells(column[part], is_visited) for column in columns.values()]
             if origins.files:
-                cells = (_cell(origins.files[k]) for k in origins.indices[part].tolist())
-                lines = b"".join(map(bytes.__add__, lines.splitlines(), cells))
-            file.write(lines)
+                cells.append([_cell(origins.files[k]) for k in origins.indices[part].tolist()])
+            writer.writerows(zip(part.tolist(), *cells, strict=True))
 
 
-def _lines(*columns: NDArray[Any]) -> bytes:
-    """Format rows, with empty cells for a score without a visit and for a class or an index of -1."""
-    index, scores, visits, labels, predictions, original, *relative = columns
-    score_cells, *relative_cells = (
-        _csv_rows.floats(np.where(visits > 0, each, 1)) * (visits > 0)
-        for each in (scores, *relative)
-    )
-    optional = (_csv_rows.integers(each) * (each >= 0) for each in (labels, predictions, original))
-    first, counts = map(_csv_rows.integers, (index, visits))
-    return _csv_rows.lines([first, score_cells, counts, *optional, *relative_cells])
+def _cells(values: Tensor, is_visited: Tensor) -> list[Any]:
+    """Return a column, with empty cells for a score without a visit and for a class or an index of -1."""
+    if values.is_floating_point():
+        pairs = zip(values.tolist(), is_visited.tolist(), strict=True)
+        return [f"{value:.7g}" if has_score else "" for value, has_score in pairs]
+    return [value if value >= 0 else "" for value in values.tolist()]
 
 
-def _cell(entry: Any) -> bytes:
-    """Format a path as the last cell. With ``./`` before it, a spreadsheet takes none for a formula or a number."""
+def _cell(entry: Any) -> str:
+    """Format a path. With ``./`` before it, a spreadsheet takes none for a formula or a number."""
     text = str(path_in(entry))
-    text = text if text[:1].isalpha() else os.path.join(os.curdir, text)  # noqa: PTH118  # keeps the dot
-    return (',"' + text.replace('"', '""') + '"\n').encode(errors="backslashreplace")
+    return text if text[:1].isalpha() else os.path.join(os.curdir, text)  # noqa: PTH118  # keeps the dot
 
 
 def _name(label: int, classes: Any = None) -> str:

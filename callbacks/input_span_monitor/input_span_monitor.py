@@ -15,6 +15,7 @@ from typing import Any, ClassVar, TypeAlias
 import torch
 from lightning.fabric.utilities.data import sized_len
 from lightning.pytorch import LightningModule, Trainer
+from rich.filesize import decimal
 from torch import Tensor
 from torch.utils.data import DataLoader
 
@@ -209,7 +210,7 @@ class InputSpanMonitor(Monitor):
             name, size = max(large.items(), key=lambda item: item[1])
             warn_outside_intended_use(
                 f"InputSpanMonitor skips {len(large)} of {len(layers)} layers with more than {limit} inputs, such "
-                f"as `{name}` with {size}, whose Gram matrix takes {8e-6 * size**2:.0f} MB. Raise `max_inputs` to "
+                f"as `{name}` with {size}, whose Gram matrix takes {decimal(8 * size**2)}. Raise `max_inputs` to "
                 "measure them."
             )
         return [layer for layer in layers if layer.name not in large]

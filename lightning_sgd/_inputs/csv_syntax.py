@@ -1,21 +1,21 @@
-"""The syntax of a CSV file: encoding, delimiter, header and quotes."""
+"""The syntax of a CSV file, whether a table or a log: encoding, delimiter, header and quotes."""
 
 from __future__ import annotations
 
-import codecs
 import csv
 import gzip
 import io
+import json
 import re
 import zlib
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import chain, dropwhile, islice
 from typing import TYPE_CHECKING, NamedTuple
 
 from lightning_sgd._inputs.notation import is_number, is_word
-from lightning_sgd._inputs.validation import Words, expect
+from lightning_sgd._inputs.validation import Words, bad_value, expect
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -24,6 +24,16 @@ DELIMITERS = "\t;,|"
 """In order of preference: cells between semicolons often contain commas, but rarely the reverse."""
 NUM_SNIFFED = 100
 """The number of rows from which the delimiter and the header are detected."""
+ROWS_PER_PART = 512
+PANDAS_INDEX = re.compile(r"Unnamed: 0(\.\d+)*|__index_level_\d+__")
+SINGLE_COLUMN = (
+    "The header is read as one cell: separate the columns by commas, semicolons, tabs or pipes, "
+    "not by spaces."
+)
+SECOND_HEADER = "A header with other columns starts here: give each part a file of its own."
+SAVE_AS_TEXT = (
+    "Save it as uncompressed text in UTF-8, for example from a spreadsheet as 'CSV UTF-8'."
+)
 
 
 class Layout(NamedTuple):
@@ -40,29 +50,53 @@ class Layout(NamedTuple):
     header_end: int
     is_padded: bool = False
 
+    def column_names(self) -> list[str]:
+        """Return the names, with those of pandas for the unnamed columns after the first."""
+        return [name or (f"Unnamed: {n}" if n else "") for n, name in enumerate(self.names)]
+
+    def index_names(self) -> list[str]:
+        """Return the names of the leading unnamed columns, which hold row labels."""
+        first_named = next(n for n, name in enumerate(self.names) if name)
+        return self.column_names()[:first_named]
+
+    def is_header(self, row: Sequence[str]) -> bool:
+        """Return whether a row has no numbers, and shares a name with this header."""
+        if any(map(is_number, filter(None, row))):
+            return False
+        return not set(self.names).isdisjoint(filter(None, map(str.strip, row)))
+
 
 class CsvFile:
-    """The content of a text file, as UTF-8 that ends with a line break; it is read unless it is given."""
+    """The content of a text file, as UTF-8 that ends with a line break.
 
-    def __init__(self, path: Path, content: bytes | None = None) -> None:
-        self.name = path.name
-        if content is None:
-            with open_binary(path) as file:
-                content = file.read()
-        if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-            with suppress(UnicodeDecodeError):  # reported below
-                content = content.decode("utf-16").encode()
-        content = content.removeprefix(codecs.BOM_UTF8)
+    Args:
+        name: The file's name, for messages.
+        content: Its bytes, in UTF-8 or UTF-16.
+        errors: What to do with invalid bytes, as for ``bytes.decode``.
+    """
+
+    def __init__(self, name: str, content: bytes, errors: str = "strict") -> None:
+        self.name = name
+        try:
+            # As `json.loads` decodes bytes: the encodings of Unicode, and never a code page.
+            content = content.decode(json.detect_encoding(content), errors).encode()
+        except UnicodeDecodeError as error:
+            line = _line_at(error.object, error.start)
+            raise self.error("in UTF-8", "other bytes", line, SAVE_AS_TEXT) from error
+        if (position := content.find(b"\0")) >= 0:
+            raise self.error("a text file", "a NUL byte", _line_at(content, position), SAVE_AS_TEXT)
         self.content = content if content.endswith(b"\n") else content + b"\n"
-        self._expect_text()
+
+    @classmethod
+    def read(cls, path: Path) -> CsvFile:
+        """Read a file, which may be gzipped."""
+        with open_binary(path) as file:
+            content = file.read()
+        return cls(path.name, content)
 
     def lines(self) -> Iterator[str]:
         """Iterate over the lines, with their line breaks."""
         return io.TextIOWrapper(io.BytesIO(self.content), encoding="utf-8", newline="")
-
-    def offset(self, num_lines: int) -> int:
-        """Return the size of the first lines in bytes."""
-        return sum(len(line.encode()) for line in islice(self.lines(), num_lines))
 
     def layout(self) -> Layout:
         """Detect the delimiter, and the header below any title rows."""
@@ -89,8 +123,35 @@ class CsvFile:
             rows = (Layout(delimiter, [*map(str.strip, row)], reader.line_num) for row in reader)
             return list(islice((row for row in rows if any(row.names)), NUM_SNIFFED))
 
-    def rows(self, layout: Layout) -> Iterator[tuple[int, list[str]]]:
-        """Yield the line number and cells of each row below the header, skipping blank lines."""
+    def numbers_above(self, layout: Layout) -> list[int]:
+        """Return the lines above the header that have several numbers, as data does and a title does not."""
+        titles = (row for row in self.head(layout.delimiter) if row.header_end < layout.header_end)
+        return [row.header_end for row in titles if sum(map(is_number, row.names)) > 1]
+
+    def rows(
+        self, layout: Layout, *, allows_short: bool = False
+    ) -> Iterator[tuple[int, list[str]]]:
+        """Yield the line number and cells of each row below the header, skipping blank lines.
+
+        Args:
+            allows_short: Whether a row may have fewer cells than the header.
+        """
+        width = len(layout.names)
+        for number, row in self._records(layout):
+            if len(row) == width:
+                yield number, row
+            elif any(map(str.strip, row)):
+                if len(row) > width or not allows_short:
+                    expected = f"a table with {width} cells in every row, as its header has"
+                    raise self.error(expected, str(len(row)), number, self._advise(layout, row))
+                yield number, row
+
+    def error(self, expected: str, got: str, line: int, remedy: str) -> ValueError:
+        """Return an error about one line."""
+        return bad_value("path", expected, Words(f"{got} in line {line} of {self.name}"), remedy)
+
+    def _records(self, layout: Layout) -> Iterator[tuple[int, list[str]]]:
+        """Yield every row below the header, with the number of its first line."""
         consumed: list[str] = []
 
         def lines() -> Iterator[str]:
@@ -99,48 +160,55 @@ class CsvFile:
                 consumed.append(line)
                 yield line
 
-        number, width, is_first = layout.header_end + 1, len(layout.names), True
+        number = layout.header_end + 1
         reader = csv.reader(lines(), delimiter=layout.delimiter, skipinitialspace=layout.is_padded)
         with _unlimited_cells():
             for row in reader:
                 if len(consumed) > 1 and _has_stray_quote(consumed, layout):
                     remedy = 'Remove it, or quote the whole cell and double the quote: """big".'
-                    self._reject("a table with balanced quotes", "a stray quote", number, remedy)
-                if len(row) == width:
-                    is_first = False
-                    yield number, row
-                elif any(map(str.strip, row)):
-                    expected = f"a table with {width} cells in every row, as its header has"
-                    remedy = (
-                        f"Quote any cell that contains {layout.delimiter!r}."
-                        if len(row) > width
-                        else "Complete the row, or remove it if it is a note or a total."
+                    raise self.error(
+                        "a table with balanced quotes", "a stray quote", number, remedy
                     )
-                    if is_first and len(row) > width:
-                        remedy = (
-                            "If the rows start with an index, as from R or pandas' `index_label=False`, start the "
-                            f"header with {layout.delimiter!r}. Otherwise name every column, and {remedy.lower()}"
-                        )
-                    self._reject(expected, str(len(row)), number, remedy)
+                yield number, row
                 number += len(consumed)
                 consumed.clear()
 
-    def _expect_text(self) -> None:
-        remedy = "Save it as UTF-8, for example from a spreadsheet as 'CSV UTF-8'."
-        if (position := self.content.find(b"\0")) >= 0:
-            self._reject("a text file", "a NUL byte", self._line_at(position), remedy)
-        start = len(self.content) if self.content.isascii() else 0
-        try:
-            while start < len(self.content):  # in parts: a string takes up to 4 bytes per character
-                start += codecs.utf_8_decode(self.content[start : start + 2**20])[1]
-        except UnicodeDecodeError as error:
-            self._reject("in UTF-8", "other bytes", self._line_at(start + error.start), remedy)
+    def _advise(self, layout: Layout, row: Sequence[str]) -> str:
+        """Say how to fix a row that has more or fewer cells than the header."""
+        width = len(layout.names)
+        delimiter = repr(layout.delimiter)
+        if layout.is_header(row):
+            return SECOND_HEADER
+        if len(row) < width and not any(layout.names[len(row) :]):
+            return f"The header ends with {delimiter} and this row does not: remove it there."
+        if len(row) < width:
+            return "Complete the row, or remove it if it is a note or a total."
+        if width == 1:
+            return f"{SINGLE_COLUMN} Quote any cell that contains {delimiter}."
+        # All rows count: after an index, the last column of a log is often empty for a while.
+        has_fitting_rows = False
+        has_extra_values = False
+        for _, other in self._records(layout):
+            has_fitting_rows |= len(other) == width
+            has_extra_values |= any(map(str.strip, other[width:]))
+        if not has_extra_values:
+            return (
+                f"The last cell is empty: remove the trailing {delimiter} from the rows, and quote any cell that "
+                f"contains {delimiter}."
+            )
+        if has_fitting_rows:
+            return f"Quote any cell that contains {delimiter}."
+        return (
+            "If the rows start with an index, as from R or pandas' `index_label=False`, start the header with "
+            f"{delimiter}. Otherwise name every column, and quote any cell that contains {delimiter}."
+        )
 
-    def _line_at(self, position: int) -> int:
-        return len(self.content[: position + 1].splitlines())
 
-    def _reject(self, expected: str, got: str, line: int, remedy: str) -> None:
-        expect(False, "path", expected, Words(f"{got} in line {line} of {self.name}"), remedy)
+def transposed(rows: Iterable[Sequence[str]]) -> Iterator[list[tuple[str, ...]]]:
+    """Yield the columns of a few rows at a time, so that not every cell is an object at once."""
+    remaining = iter(rows)
+    while part := list(islice(remaining, ROWS_PER_PART)):
+        yield list(zip(*part, strict=True))
 
 
 @contextmanager
@@ -151,7 +219,9 @@ def open_binary(path: Path) -> Iterator[io.BufferedIOBase]:
             yield file
     except (OSError, EOFError, zlib.error) as error:
         remedy = "Check its permissions, and that it was copied completely."
-        expect(False, "path", "a readable file", Words(f"{path.name}: {error}"), remedy)
+        raise bad_value(
+            "path", "a readable file", Words(f"{path.name}: {error}"), remedy
+        ) from error
 
 
 @contextmanager
@@ -162,6 +232,10 @@ def _unlimited_cells() -> Iterator[None]:
         yield
     finally:
         csv.field_size_limit(limit)
+
+
+def _line_at(content: bytes, position: int) -> int:
+    return len(content[: position + 1].splitlines())
 
 
 def _usual_width(rows: Sequence[Layout]) -> int:

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import difflib
 import math
 import re
 import sys
 import warnings
-from collections.abc import Iterable
 from types import NoneType
 from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin
 
 import numpy as np
 
 from lightning_sgd._inputs._errors import deliberate
+from lightning_sgd._inputs.spelling import suggestion
 
 if TYPE_CHECKING:
     from types import FrameType
@@ -83,8 +82,13 @@ def expect(condition: bool, argument: str, expected: str, got: object, remedy: s
         ValueError: Expected `alpha` to be in (0, 1), got 2.0. Try the default, 0.05.
     """
     if not condition:
-        message = f"Expected `{argument}` to be {expected}, got {got!r}. {remedy}"
-        raise deliberate(ValueError(_escaped(message)))
+        raise bad_value(argument, expected, got, remedy)
+
+
+def bad_value(argument: str, expected: str, got: object, remedy: str) -> ValueError:
+    """Return the error that :func:`expect` raises."""
+    message = f"Expected `{argument}` to be {expected}, got {got!r}. {remedy}"
+    return deliberate(ValueError(_escaped(message)))
 
 
 def expect_one_of(
@@ -113,14 +117,8 @@ def expect_one_of(
     cutoff, numbers = 0.5, re.findall(r"\d+", str(value))
     if numbers and re.search(r"\d", "".join(texts)):  # another number is no misspelling
         cutoff, texts = 0.0, [x for x in texts if re.findall(r"\d+", x) == numbers]
-    remedy = suggestion(str(value).lower(), texts, cutoff) or remedy
+    remedy = suggestion(value, texts, cutoff) or remedy
     expect(False, argument, f"one of {', '.join(map(str, words))}", value, remedy)
-
-
-def suggestion(word: object, known: Iterable[str], cutoff: float) -> str:
-    """Ask whether the most similar known word was meant; empty if none has a similarity of ``cutoff``."""
-    near = difflib.get_close_matches(str(word), known, n=1, cutoff=cutoff)
-    return f"Did you mean {near[0]!r}?" if near else ""
 
 
 def expect_switch(value: object, argument: str, *, may_be_none: bool = False) -> None:

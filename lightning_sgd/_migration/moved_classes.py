@@ -5,9 +5,11 @@ from importlib import import_module
 from importlib.machinery import ModuleSpec
 from importlib.util import module_from_spec
 from types import ModuleType, SimpleNamespace
+from typing import Any
 
 from torch import Tensor
 
+from lightning_sgd._inputs.cells import Cells
 from lightning_sgd._inputs.csv_syntax import Layout
 from lightning_sgd._inputs.notation import Parsed
 from lightning_sgd._migration.added_attributes import never
@@ -42,6 +44,15 @@ from lightning_sgd.strategies._weights.buffers import FollowedBuffers
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 from lightning_sgd.strategies._weights.replica_layout import ReplicaLayout
 
+
+class _ArrowCells(Cells):
+    """Repacks the cells that were pickled as an Arrow array."""
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(vars(Cells.of(state["strings"].to_pylist())))
+        self.__class__ = Cells  # type: ignore[assignment]  # the next pickle names the current class
+
+
 MOVED: dict[str, object] = {
     "_compat.pickles._never": never,
     "_run.reporter.FindingStore": ResultStore,
@@ -61,6 +72,8 @@ MOVED: dict[str, object] = {
     "callbacks.rank_monitor.feature_hooks.Layer": Layer,
     "callbacks.tail_averaging.swapped_tensors.SwappedTensors": SwappedTensors,
     "callbacks.tail_averaging.tail_averaging._LoopPatches": LoopPatches,
+    "data.tables.cells.PackedCells": Cells,
+    "data.tables.csv_arrow.ArrowCells": _ArrowCells,
     "data.tables.csv_syntax.Layout": Layout,
     "data.tables.notation.Parsed": Parsed,
     "strategies._base._user_clipping.UserClipping": UserClipping,

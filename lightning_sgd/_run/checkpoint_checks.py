@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import io
 import zipfile
 import zlib
@@ -18,6 +17,7 @@ from typing import IO, TYPE_CHECKING, Any, NoReturn
 import torch
 from lightning.fabric.utilities.cloud_io import get_filesystem
 
+from lightning_sgd._inputs.spelling import closest
 from lightning_sgd._inputs.validation import LIBRARIES, InputError, MissingInputError
 from lightning_sgd._run.manifest import MANIFEST, Manifest, is_distributed
 from lightning_sgd._system.files import Archive
@@ -227,7 +227,7 @@ def _verify(archive: Archive, records: list[zipfile.ZipInfo]) -> None:
 
 def _suggest_name(path: Path) -> str:
     others = {other.stem: other for other in path.parent.glob("*.ckpt") if other != path}
-    near = (others[stem] for stem in difflib.get_close_matches(path.stem, others))
+    near = (others[stem] for stem in closest(path.stem, others, limit=3))
     meant = next(filter(_is_usable, near), None)
     return f"Did you mean {meant}?" if meant else "Check the path."
 

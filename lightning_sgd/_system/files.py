@@ -9,10 +9,8 @@ import zipfile
 import zlib
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import IO, TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from pathlib import Path
+from typing import IO, Any
 
 
 def hidden_name(path: Path) -> str:
@@ -27,6 +25,11 @@ def temporary_beside(path: Path) -> Path:
     """Return a new hidden name in the folder of a path."""
     # Random, so that no symlink can be planted there. `tempfile` would ignore the umask and make the file private.
     return path.with_name(f"{hidden_name(path)}.{secrets.token_hex(8)}.part")
+
+
+def expand_home(path: str | Path) -> Path:
+    """Expand a leading ``~``. Unlike ``Path.expanduser``, this accepts a file that is named ``~old.csv``."""
+    return Path(os.path.expanduser(path))  # noqa: PTH111
 
 
 @contextmanager

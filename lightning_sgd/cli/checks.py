@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 from jsonargparse import Namespace
 from lightning.pytorch.strategies import Strategy, StrategyRegistry
 
+from lightning_sgd._inputs.spelling import nearest
 from lightning_sgd.cli.class_names import known_classes
-from lightning_sgd.cli.errors import nearest
 
 if TYPE_CHECKING:
     from lightning_sgd.cli.settings import Setting

@@ -16,8 +16,9 @@ from jsonargparse import ArgumentParser
 from lightning.pytorch.strategies import StrategyRegistry
 
 from lightning_sgd._inputs.arguments import foreign_remedy
+from lightning_sgd._inputs.spelling import nearest
 from lightning_sgd.cli.class_names import class_path, known_classes, resolve, takes_plain_values
-from lightning_sgd.cli.errors import did_you_mean, nearest
+from lightning_sgd.cli.errors import did_you_mean
 from lightning_sgd.cli.scheduler_interval import INTERVAL, add_interval_argument
 from lightning_sgd.cli.settings import KeyPath, Setting, missing_file
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 import torch
 from packaging.version import InvalidVersion, Version
+from rich.filesize import decimal
 
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._run.preflight import (
@@ -154,7 +155,7 @@ def _about_gpus() -> Diagnosis:
     if not torch.cuda.is_available():
         return Diagnosis("ok", "GPU", "none; training runs on the CPU")
     properties = [torch.cuda.get_device_properties(i) for i in range(torch.cuda.device_count())]
-    each = ", ".join(f"{p.name} ({p.total_memory / 2**30:.0f} GiB)" for p in properties)
+    each = ", ".join(f"{p.name} ({decimal(p.total_memory)})" for p in properties)
     return Diagnosis("ok", "GPU", each)
 
 
@@ -170,7 +171,7 @@ def about_shared_memory(free: int | None) -> Diagnosis:
     """
     if free is None:
         return Diagnosis("ok", "shared memory", f"this system has no {SHARED_MEMORY}")
-    size = f"{free / 2**30:.1f} GiB free in {SHARED_MEMORY}"
+    size = f"{decimal(free)} free in {SHARED_MEMORY}"
     if free >= ENOUGH_SHARED_MEMORY:
         return Diagnosis("ok", "shared memory", size)
     text = f"{size}; DataLoader workers may crash; in Docker pass `--shm-size=8g`"

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Iterable
+
+from lightning_sgd._inputs.spelling import nearest
 
 
 class UsageError(Exception):
@@ -15,20 +16,6 @@ def local(path: str) -> str:
     if "://" in path:
         raise UsageError(f"'{path}' is a URL: give a local path")
     return path
-
-
-def nearest(word: str, candidates: Iterable[str]) -> str | None:
-    """Return the closest candidate to ``word``, ignoring case, or ``None`` if there is no close match.
-
-    Example:
-        >>> nearest("mas", ["SGD", "MaSS"])
-        'MaSS'
-        >>> nearest("Adam", ["SGD", "MaSS"]) is None
-        True
-    """
-    by_folded = {candidate.casefold(): candidate for candidate in candidates}
-    close = difflib.get_close_matches(word.casefold(), by_folded, n=1, cutoff=0.6)
-    return by_folded[close[0]] if close else None
 
 
 def did_you_mean(word: str, candidates: Iterable[str], otherwise: str) -> str:

@@ -16,7 +16,7 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from lightning_sgd._system.terminal import console, spell
+from lightning_sgd._system.terminal import console
 from lightning_sgd.catalogue import CATALOGUE, GROUPS, Kind, Method, find, search
 from lightning_sgd.cli.errors import UsageError, did_you_mean
 
@@ -150,7 +150,7 @@ def print_card(name: str) -> None:
         text = read_card(matches[0] if matches else named_method(name))
     out = console()
     # Spelt before it is laid out: spelt afterwards, longer words would break the columns of tables.
-    out.print(Card(spell(text, out.encoding)))
+    out.print(Card(text))
 
 
 def read_card(method: Method) -> str:

@@ -11,7 +11,7 @@ from rich.table import Table
 from rich.text import Text
 
 from lightning_sgd._planning.plans import Training, choose_plan
-from lightning_sgd._system.terminal import console, spell
+from lightning_sgd._system.terminal import console
 from lightning_sgd.cli.errors import UsageError
 from lightning_sgd.cli.plan_inputs import read_training
 from lightning_sgd.cli.plan_text import describe, explain, list_warnings, to_record, to_yaml
@@ -58,8 +58,8 @@ def print_plan(run_folder: str | None, as_json: bool, **given: Any) -> None:
     table = Table("Setting", "Value", "Formula", header_style="bold", box=None, pad_edge=False)
     for setting, value, formula, paper in explain(plan, today):
         cells = (setting, value, f"{formula} ({paper})" if paper else formula)
-        table.add_row(*(Text(spell(cell, out.encoding), overflow="fold") for cell in cells))
+        table.add_row(*(Text(cell, overflow="fold") for cell in cells))
     out.print(table)
     for text in (describe(plan, today), *(f"Warning: {warning}" for warning in warnings)):
-        out.print(spell(text, out.encoding), markup=False, highlight=False)
+        out.print(text, markup=False, highlight=False)
     out.print(f"\n{to_yaml(plan, today)}", markup=False, highlight=False, soft_wrap=True)

@@ -23,7 +23,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from lightning_sgd._inputs.validation import OutsideIntendedUseWarning
 from lightning_sgd._lightning.namespaces import copies, is_overridden
 from lightning_sgd._run.folders import is_remote
-from lightning_sgd._system.terminal import console, printable, spell
+from lightning_sgd._system.terminal import console, printable
 from lightning_sgd._tensors.model_calls import ModelCall
 from lightning_sgd._tensors.samples import has_plain_batches, worker_settings
 from lightning_sgd.callbacks import TitrationMonitor
@@ -101,7 +101,7 @@ def scan(
             raise
 
     def say(*lines: str) -> None:
-        text = spell("\n".join(map(printable, lines)), out.encoding)
+        text = "\n".join(map(printable, lines))
         out.print(text, markup=False, highlight=False, soft_wrap=True)
 
     say(said)

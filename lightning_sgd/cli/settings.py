@@ -14,8 +14,9 @@ from typing import TypeAlias
 
 import yaml
 
+from lightning_sgd._inputs.spelling import nearest
 from lightning_sgd.cli.config_text import about_size, load_config
-from lightning_sgd.cli.errors import UsageError, local, nearest
+from lightning_sgd.cli.errors import UsageError, local
 
 KeyPath: TypeAlias = tuple[str | int, ...]
 

@@ -22,6 +22,7 @@ from lightning_sgd._run.checkpoint_checks import check_checkpoint
 from lightning_sgd._run.earlier_results import EarlierResults
 from lightning_sgd._run.folders import is_remote
 from lightning_sgd._run.manifest import is_distributed
+from lightning_sgd._system.files import expand_home
 from lightning_sgd.cli.errors import UsageError, local
 from lightning_sgd.cli.settings import Setting
 from lightning_sgd.data import TableDataModule
@@ -103,9 +104,12 @@ class PredictionFile(Callback):
     """
 
     def __init__(self, path: str, data: TableDataModule) -> None:
-        self.path, self.data = Path(local(path)), data
+        self.path = expand_home(local(path))
+        self.data = data
         self.outputs: list[Tensor] = []
-        is_table = isinstance(data.path, str) and self.path.resolve() == Path(data.path).resolve()
+        is_table = (
+            isinstance(data.path, str) and self.path.resolve() == expand_home(data.path).resolve()
+        )
         if is_table:
             raise UsageError(
                 f"'--predictions {path}' would overwrite the input table: choose another name"

@@ -17,7 +17,7 @@ from torch.serialization import get_unsafe_globals_in_checkpoint, safe_globals
 
 from lightning_sgd._run.checkpoint_checks import is_legacy_format
 from lightning_sgd._system.files import Archive
-from lightning_sgd._system.terminal import Name, console, printable, spell
+from lightning_sgd._system.terminal import Name, console, printable
 from lightning_sgd._tensors.serialization import load_on_cpu
 from lightning_sgd.cli._applied_weights import AppliedWeights, Weight
 from lightning_sgd.cli.errors import UsageError
@@ -127,10 +127,10 @@ def inspect(file: str) -> None:
     caveats = describe_nonzero_start(config.get("init_lora_weights")), _unknown_stacks(counts)
     lines = summary, _adapters(measured), *caveats, _dead(measured, bool(skipped)), *skipped
     for line in filter(None, lines):
-        out.print(spell(printable(line), out.encoding), markup=False, highlight=False)
+        out.print(printable(line), markup=False, highlight=False)
     legend = Table.grid(padding=(0, 2, 0, 0))
     for column, meaning in _columns(measured).items():
-        legend.add_row(Text(column, style="bold"), Text(spell(meaning, out.encoding)))
+        legend.add_row(Text(column, style="bold"), Text(meaning))
     out.print(legend)
 
 

@@ -13,12 +13,12 @@ from torch import Tensor
 from torch.optim.optimizer import Optimizer, ParamsT, StateDict
 
 from lightning_sgd._inputs.arguments import plain_data, plain_group
+from lightning_sgd._inputs.spelling import suggestion
 from lightning_sgd._inputs.validation import (
     Words,
     expect,
     expect_switch,
     is_finite_at_least,
-    suggestion,
     warn_at_user_line,
     warn_no_effect,
 )

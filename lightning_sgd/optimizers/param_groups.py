@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import inspect
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -13,7 +12,8 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.optim import Optimizer
 
 from lightning_sgd._inputs.arguments import plain_data, plain_group
-from lightning_sgd._inputs.validation import Words, expect, is_finite_at_least, suggestion
+from lightning_sgd._inputs.spelling import closest, suggestion
+from lightning_sgd._inputs.validation import Words, expect, is_finite_at_least
 from lightning_sgd._tensors.shards import refuse_flattened_model
 
 Settings: TypeAlias = Mapping[str, Any]
@@ -116,7 +116,7 @@ def _refuse_unmatched(pattern: str, names: Sequence[str]) -> None:
     word = re.sub(r"\\.|[^\w.]", lambda match: "." if match[0] == r"\." else "", pattern)
     # By parts of names, too: a misspelt `bakbone` resembles no whole name.
     parts = {part: name for name in reversed(names) for part in (*_ends(name), name)}
-    near = difflib.get_close_matches(word.strip("."), parts, n=3, cutoff=0.6)
+    near = closest(word.strip("."), parts, limit=3)
     nearest = list(dict.fromkeys(parts[part] for part in near)) or names[:3]
     remedy = (
         f"The nearest names are {', '.join(nearest)}."

@@ -1,361 +1,286 @@
-"""Reads ``metrics.csv``, of Lightning's CSV logger or made by other programs."""
+"""Reads ``metrics.csv`` by the rules of any table, and places its values at their steps."""
 
 from __future__ import annotations
 
-import csv
-import io
-import math
 import re
 from array import array
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from functools import partial
-from itertools import compress, islice, pairwise
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import compress
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from lightning_sgd._inputs.csv_syntax import CsvFile, Layout
-from lightning_sgd._inputs.notation import MARKS, DecimalMark, is_number, parse, read_number
-from lightning_sgd._system.terminal import printable
-from lightning_sgd.report.files import (
-    SAMPLE,
-    ReportError,
-    encoding_of,
-    not_text,
-    open_binary,
+from lightning_sgd._inputs.cells import Cells, CellWriter
+from lightning_sgd._inputs.csv_syntax import (
+    PANDAS_INDEX,
+    SECOND_HEADER,
+    SINGLE_COLUMN,
+    CsvFile,
+    transposed,
 )
-from lightning_sgd.report.series import Series
+from lightning_sgd._inputs.decimal_marks import choose_mark, describe_doubt, shown_marks
+from lightning_sgd._inputs.notation import Numbers, Parsed
+from lightning_sgd._inputs.summaries import LABEL
+from lightning_sgd._system.terminal import printable
+from lightning_sgd.report.files import ReportError, read_binary
+from lightning_sgd.report.series import EPOCH, STEP_NAMES, Series, is_step
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from numpy.typing import NDArray
 
-STEP_NAMES = ("step", "_step", "global_step", "trainer/global_step")
-NO_METRICS = {*STEP_NAMES, "epoch", ""}
-BLOCK = 2**22
-"""Number of values sorted by column at a time."""
-MAX_STEP = 2**62
+MAX_BYTES = 2**30
+"""Maximum size of a log, once it is decompressed."""
 MAX_LINE = 2**24
+MAX_LISTED = 5
+LOGGED_NUMBER = re.compile(r"\s*([+-]?(nan|inf|infinity)|0[0-9]+)\s*", re.IGNORECASE)
+"""Matches the values of a diverged run and padded steps, which a table takes for missing values and text."""
+
+
+class Column(NamedTuple):
+    """The cells of a column that are not empty, and the line of each. Most cells of a log are empty."""
+
+    lines: NDArray[np.int64]
+    cells: Cells
+
+
+class Values(NamedTuple):
+    """The numbers of a column, and the line of each."""
+
+    lines: NDArray[np.int64]
+    numbers: Numbers
 
 
 def read_csv(path: Path, folder: Path | None = None) -> tuple[dict[str, Series], list[str]]:
-    """Read all metrics of a log, sorted by name, without the empty cells.
+    """Read all metrics of a log, sorted by name.
 
     Args:
-        path: The file.
+        path: The file, which may be gzipped.
         folder: If given, reject symlinks that point outside this folder.
 
     Returns:
         The metrics, and notes on irregularities in the file.
     """
-    table = _read_table(path, folder, ignores_case=True)
-    if table.counts_steps_per_epoch():
-        table = _read_table(path, folder, ignores_case=False)
-    series = table.series()
-    if not series:
-        raise ReportError(": ".join([f"'{path}' contains no metrics", *table.texts_note()]))
-    return dict(sorted(series.items())), table.notes()
-
-
-def _read_table(path: Path, folder: Path | None, *, ignores_case: bool) -> _Table:
-    table = _Table(path, ignores_case=ignores_case)
+    content = read_binary(path, MAX_BYTES, folder)
+    notes: list[str] = []
     try:
-        with open_binary(path, folder) as file:
-            encoding = encoding_of(sample := file.read(SAMPLE), path)
-            num_titles = table.detect(sample.decode(encoding, "ignore"))
-            file.seek(0)
-            with io.TextIOWrapper(file, encoding=encoding, newline="") as lines:
-                table.read(islice(iter(partial(lines.readline, MAX_LINE), ""), num_titles, None))
-    except UnicodeDecodeError as error:
-        raise not_text(path) from error
-    except csv.Error as error:
-        raise ReportError(f"'{path}' is not a valid CSV file: {error}") from error
-    return table
+        metrics = _Log(CsvFile(path.name, content, errors="replace"), notes).metrics()
+    except ValueError as error:
+        raise ReportError(
+            printable(_with_notes(f"'{path}' cannot be read. {error}", notes))
+        ) from error
+    if not metrics:
+        raise ReportError(printable(_with_notes(f"'{path}' contains no metrics.", notes)))
+    return metrics, list(map(printable, notes))
 
 
-class _Table:
-    """Values by column, collected row by row."""
+def _with_notes(message: str, notes: Sequence[str]) -> str:
+    return f"{message} Note that {'; '.join(notes[:MAX_LISTED])}." if notes else message
 
-    def __init__(self, path: Path, *, ignores_case: bool) -> None:
-        self.path = path
-        self.ignores_case = ignores_case
-        self.is_step_guessed = False  # by a name in another letter case
-        self.known_headers: list[list[str]] = []
-        self.names: dict[str, int] = {}
-        self.columns: list[int] = []
-        self.delimiter = ","
-        self.decimal: DecimalMark = "."
-        self.doubt = ""
-        self.texts: dict[int, str] = {}  # the first one of each column
-        self.runs = re.compile("[^,]+")
-        self.step_column: int | None = None
-        self.steps = array("q")
-        self.places, self.values, self.lengths = array("i"), array("d"), array("q")
-        self.blocks: list[list[tuple[int, NDArray[np.int64], NDArray[np.float64]]]] = []
-        self.counts: Counter[str] = Counter()
 
-    def detect(self, sample: str) -> int:
-        """Find the delimiter and the decimal mark as for any table, and return the number of lines above the header."""
-        try:
-            layout = (file := CsvFile(self.path, sample.encode())).layout()
-        except ValueError:  # empty or no text, which shows again when it is read
-            return 0
-        rows = file.head(layout.delimiter)
-        main = next(filter(_names_a_step, rows), layout)
-        self.known_headers = [_filled(main.names)]
-        # A row that names a step may also be a setting above the table.
-        is_wider = len(_filled(layout.names)) > len(_filled(main.names))
-        if is_wider and not any(map(_is_numeric, layout.names)):
-            self.known_headers.append(_filled(layout.names))
-        header = _first_header(rows, main)
-        titles = [row for row in rows if row.header_end < header.header_end]
-        self.counts["unnamed"] = sum(any(map(_is_numeric, row.names)) for row in titles)
-        self.delimiter = layout.delimiter
-        self.runs = re.compile(f"[^{re.escape(self.delimiter)}]+")
-        cells = [cell for row in rows for cell in row.names if is_number(cell)]
-        parsed = parse(cells, np.arange(len(cells)))
-        self.decimal = (
-            "." if parsed.is_ambiguous and self.delimiter == "," else parsed.decimal or "."
-        )
-        if parsed.is_ambiguous and self.delimiter != ",":
-            self.doubt = (
-                f"'{self.decimal}' is read as the decimal mark, but could separate thousands"
-            )
-        return header.header_end - 1 - sum(name.count("\n") for name in header.names)
+class _Log:
+    """A log, which adds a note on whatever is left out of it or may be misread."""
 
-    def read(self, lines: Iterator[str]) -> None:
-        self._take_header(self._split(next(lines, ""))[1])
-        for line in lines:
-            if len(line) == MAX_LINE:
-                raise ReportError(f"'{self.path}' has a line of more than {MAX_LINE:,} characters")
-            places, cells, width = self._split_sparsely(line.rstrip("\r\n"))
-            if not cells:
+    def __init__(self, file: CsvFile, notes: list[str]) -> None:
+        if max(map(len, file.lines())) > MAX_LINE:
+            raise ValueError(f"It has a line of more than {MAX_LINE:,} characters.")
+        self.file = file
+        self.layout = file.layout()
+        self.notes = notes
+        self.lines = array("q")
+        """The line of each row."""
+        if "\ufffd".encode() in file.content:
+            self.notes.append(f"{file.name} has characters that are not UTF-8: save it as UTF-8")
+        if skipped := file.numbers_above(self.layout):
+            self._note_rows("rows of numbers above the header are left out", skipped)
+
+    def metrics(self) -> dict[str, Series]:
+        """Return the values of each metric in the order of the rows."""
+        columns = self._columns()
+        values = self._values(columns)
+        axis = self._choose_axis(values)
+        steps = self._by_line(values[axis])
+        self._drop_rows_without_step(steps, axis, columns)
+        metrics = {}
+        for name in sorted(filter(self._is_metric, values)):
+            lines, numbers = values[name]
+            has_step = ~np.isnan(steps[lines])
+            if has_step.any():
+                metrics[name] = Series(steps[lines][has_step], numbers[has_step])
+        self._note_gaps_written_as_nan(columns, metrics)
+        return metrics
+
+    def _rows(self) -> Iterator[list[str]]:
+        """Yield the rows at the width of the header, which may be repeated."""
+        names = self.layout.names
+        short = []
+        for line, row in self.file.rows(self.layout, allows_short=True):
+            if not row[0].isdigit() and self.layout.is_header(row):
+                if list(map(str.strip, row)) != names:
+                    raise self.file.error("a log with one header", "another", line, SECOND_HEADER)
                 continue
-            if width != len(self.columns):
-                self.counts["longer" if width > len(self.columns) else "shorter"] += 1
-            try:
-                is_plain = self.decimal == "." or "." not in line
-                values = array("d", map(float, cells)) if is_plain else None
-            except ValueError:
-                values = None
-            if values is None:
-                self._take_words(line, places, cells)
-            else:
-                self._take_row(places, values)
-            if len(self.values) > BLOCK:
-                self._sort_block()
-        self._sort_block()
+            if len(row) < len(names):
+                short.append(line)
+                row.extend([""] * (len(names) - len(row)))
+            self.lines.append(line)
+            yield row
+        if short:
+            self._note_rows("rows with fewer cells than the header may be cut off", short)
 
-    def _split(self, line: str) -> tuple[list[int], list[str]]:
-        """Return the cells of a line, also empty ones, with their positions."""
-        text = line.rstrip("\r\n")
-        row = next(csv.reader([text], delimiter=self.delimiter), [])
-        return list(range(len(row))), row
-
-    def _split_sparsely(self, text: str) -> tuple[list[int], list[str], int]:
-        """Return positions and texts of the cells that are not empty, and the number of all cells.
-
-        A log has a column for every metric, and most rows have values in a few of them only: what is empty may cost
-        nothing.
-        """
-        delimiter = self.delimiter
-        width = text.count(delimiter) + 1
-        if '"' in text or 2 * text.count(delimiter * 2) < width:
-            row = self._split(text)[1] if '"' in text else text.split(delimiter)
-            return list(compress(range(len(row)), row)), list(filter(None, row)), len(row)
-        places, cells, place, end = [], [], 0, 0
-        for match in self.runs.finditer(text):
-            place += text.count(delimiter, end, match.start())
-            end = match.start()
-            places.append(place)
-            cells.append(match[0])
-        return places, cells, width
-
-    def _take_words(self, line: str, places: list[int], cells: list[str]) -> None:
-        """Handle a row with formatted numbers, missing values or text, or a repeated header."""
-        if self._is_header(cells):
-            self.counts["headers"] += 1
-            self._take_header(self._split(line)[1])
-            return
-        numbers, is_data = {}, True
-        for place, cell in zip(places, cells, strict=True):
-            if place >= len(self.columns):
-                break
-            if (value := self._number(cell)) is None:
-                self.texts.setdefault(self.columns[place], cell)
-                is_data &= place != self.step_column  # as in a row of totals
-            elif value == value or _is_float(cell):  # "n/a" is missing, but "nan" a value
-                numbers[place] = value
-        if is_data:
-            self._take_row(list(numbers), array("d", numbers.values()))
-
-    def _number(self, cell: str) -> float | None:
-        """Read a cell with the table's decimal mark, or else in any way that fits."""
-        for mark in (self.decimal, *MARKS):
-            if (value := read_number(cell, mark)) is not None:
-                return value
-        return float(cell) if _is_float(cell) else None
-
-    def _take_row(self, places: list[int], values: array[float]) -> None:
-        """Take the values of the cells that are not empty; what has no name in the header is left out."""
-        named = len(self.columns)
-        if places and places[-1] >= named:
-            places = [place for place in places if place < named]
-            values = values[: len(places)]
-        if values:
-            at = self.step_column
-            step = values[places.index(at)] if at in places else None
-            self.places.extend(map(self.columns.__getitem__, places))
-            self.values.extend(values)
-            self.lengths.append(len(values))
-            self.steps.append(self._step(step))
-
-    def _step(self, step: float | None) -> int:
-        """Return the step of a row, falling back to its index."""
-        if step is not None and math.isfinite(step) and abs(step) < MAX_STEP:
-            return int(step)
-        self.counts["steps"] += step is not None
-        return len(self.steps)
-
-    def _take_header(self, row: Sequence[str]) -> None:
-        """Index the columns, numbering duplicate names."""
-        seen: Counter[str] = Counter()
-        self.columns, self.step_column = [], None
-        for position, given in enumerate(self._column_names(row)):
-            name = given
-            seen[name] += 1
-            if name in STEP_NAMES and self.step_column is None:
-                self.step_column = position
-            if seen[name] > 1 and name not in NO_METRICS:
-                self.counts["twice"] += 1
-                name = f"{name} ({seen[name]})"
-            self.columns.append(self.names.setdefault(name, len(self.names)))
-
-    def _column_names(self, row: Sequence[str]) -> list[str]:
-        """Read ``Step`` as ``step`` and ``Epoch`` as ``epoch``, unless a column has an exact name for that."""
-        names = [printable(cell).strip() for cell in row]
-        for exact in (STEP_NAMES, ("epoch",)):
-            if self.ignores_case and set(exact).isdisjoint(names):
-                lowered = [name.lower() if name.lower() in exact else name for name in names]
-                self.is_step_guessed |= exact is STEP_NAMES and lowered != names
-                names = lowered
-        return names
-
-    def counts_steps_per_epoch(self) -> bool:
-        """Tell whether a guessed step column starts over when the epoch rises, so that it does not order the rows."""
-        epochs = self._all_series().get("epoch") if self.is_step_guessed else None
-        if epochs is None:
-            return False
-        is_next_epoch = epochs.values[1:] > epochs.values[:-1]
-        return bool((is_next_epoch & (np.diff(epochs.steps) < 0)).any())
-
-    def _is_header(self, row: Sequence[str]) -> bool:
-        if _filled(row) in self.known_headers:
-            return True
-        if any(map(_is_numeric, row)):
-            return False
-        names = filter(None, (printable(cell).strip() for cell in row))
-        return any(name in self.names or name.lower() in STEP_NAMES for name in names)
-
-    def _sort_block(self) -> None:
-        """Sort what has been collected by column; the rows within a column keep their order."""
-        if not self.values:
-            return
-        places = np.frombuffer(self.places, dtype=np.int32)
-        # NumPy sorts 16-bit numbers in linear time.
-        short = places.astype(np.uint16) if len(self.names) < 2**16 else places
-        order = np.argsort(short, kind="stable")
-        num = len(self.lengths)
-        steps = np.repeat(self.steps[len(self.steps) - num :], self.lengths)[order]
-        values = np.frombuffer(self.values, dtype=np.float64)[order]
-        found, begins = np.unique(places[order], return_index=True)
-        ends = [*begins[1:].tolist(), len(values)]
-        self.blocks.append(
-            [
-                (place, steps[begin:end], values[begin:end])
-                for place, begin, end in zip(found.tolist(), begins.tolist(), ends, strict=True)
-            ]
-        )
-        self.places, self.values, self.lengths = array("i"), array("d"), array("q")
-
-    def series(self) -> dict[str, Series]:
-        return {name: x for name, x in self._all_series().items() if name not in NO_METRICS}
-
-    def _all_series(self) -> dict[str, Series]:
-        parts: dict[int, list[tuple[NDArray[np.int64], NDArray[np.float64]]]] = {}
-        for block in self.blocks:
-            for place, steps, values in block:
-                parts.setdefault(place, []).append((steps, values))
+    def _columns(self) -> dict[str, Column]:
+        names = self._names()
+        writers = [CellWriter() for _ in names]
+        lines = [array("q") for _ in names]
+        for part in transposed(self._rows()):
+            part_lines = self.lines[-len(part[0]) :].tolist()
+            for index, cells in enumerate(part):
+                if filled := list(filter(None, cells)):
+                    writers[index].extend(filled)
+                    lines[index].extend(compress(part_lines, cells))
         return {
-            name: Series(*map(np.concatenate, zip(*parts[place], strict=True)))
-            for name, place in self.names.items()
-            if place in parts
+            name: Column(np.asarray(lines[index]), writers[index].pack())
+            for index, name in enumerate(names)
         }
 
-    def notes(self) -> list[str]:
-        return list(self._notes())
+    def _names(self) -> list[str]:
+        """Return a unique name for each column."""
+        counts: Counter[str] = Counter()
+        names = []
+        for name in map(printable, self.layout.column_names()):
+            counts[name] += 1
+            if counts[name] > 1 and name.lower() in STEP_NAMES:
+                got = f"a second column `{name}`"
+                remedy = "Give each log a file of its own."
+                raise self.file.error("one log", got, self.layout.header_end, remedy)
+            names.append(name if counts[name] == 1 else f"{name} ({counts[name]})")
+        if len(counts) < len(names):
+            self.notes.append("columns of the same name are numbered")
+        return names
 
-    def texts_note(self) -> list[str]:
-        names = list(self.names)
-        found = [f"'{printable(x.strip()):.40}' in `{names[n]}`" for n, x in self.texts.items()]
-        return [f"non-numeric values are left out, such as {', '.join(found[:5])}"] * bool(found)
+    def _values(self, columns: Mapping[str, Column]) -> dict[str, Values]:
+        """Read the numbers of each column, without its missing values and text."""
+        shown = shown_marks({name: column.cells for name, column in columns.items()})
+        values = {}
+        texts = []
+        for name, (lines, cells) in columns.items():
+            parsed = cells.parsed
+            if parsed.is_ambiguous:
+                mark, is_doubtful = choose_mark(cells, shown.values(), self.layout.delimiter)
+                mark = mark or parsed.decimal or "."
+                parsed = cells.parsed_with(mark)
+                if is_doubtful:
+                    self.notes.append(describe_doubt(name, cells, mark))
+            numbers, is_number = _with_logged_numbers(cells, parsed)
+            values[name] = Values(lines[is_number], numbers[is_number])
+            text_rows = [row for row in parsed.invalid_rows().tolist() if not is_number[row]]
+            if text_rows and self._is_metric(name):
+                (text,) = cells.slice(text_rows[0], text_rows[0] + 1)
+                texts.append(f"'{text.strip():.40}' in `{name}`")
+        if texts:
+            listed = ", ".join(texts[:MAX_LISTED])
+            self.notes.append(f"non-numeric values are left out, such as {listed}")
+        return values
 
-    def _notes(self) -> Iterator[str]:
-        count = self.counts
-        yield from filter(None, [self.doubt, *self.texts_note()])
-        if count["unnamed"]:
-            yield f"{count['unnamed']:,} rows above the first header are left out: no column names their numbers"
-        if count["longer"]:
-            yield f"{count['longer']:,} rows are longer than the header: extra cells are ignored"
-        if count["shorter"]:
-            yield f"{count['shorter']:,} rows are shorter than the header: missing cells are treated as empty"
-        if count["headers"]:
-            yield f"the header is repeated {count['headers']:,} times within the table"
-        if count["twice"]:
-            yield f"{count['twice']:,} columns have duplicate names and were numbered"
-        if count["steps"]:
-            yield f"{count['steps']:,} rows have no valid step: using the row index"
-        if not any(name in self.names for name in STEP_NAMES):
-            yield "there is no `step` column: using the row index"
+    def _choose_axis(self, values: Mapping[str, Values]) -> str:
+        """Return the column that counts the steps of the whole run, or else the epochs."""
+        epochs = _find_columns([EPOCH], values)
+        candidates = _find_columns(STEP_NAMES, values)
+        for name in candidates:
+            if not (epochs and self._starts_over(values, name, epochs[0])):
+                return name
+        if epochs:
+            cause = "there is no `step` column"
+            if candidates:
+                cause = f"`{candidates[0]}` starts over in each epoch"
+            self.notes.append(f"{cause}: the steps that are shown are the values of `{epochs[0]}`")
+            return epochs[0]
+        remedy = "Name the column that counts the steps or epochs `step` or `epoch`, or add one."
+        if len(values) == 1:
+            remedy = f"{SINGLE_COLUMN} {remedy}"
+        got = f"the header {', '.join(list(values)[:MAX_LISTED]):.200}"
+        raise self.file.error("a log with a `step` column", got, self.layout.header_end, remedy)
 
-
-def _names_a_step(row: Layout) -> bool:
-    has_name = any(name.lower() in STEP_NAMES for name in row.names)
-    return has_name and not _is_numeric(row.names[0])
-
-
-def _first_header(rows: Sequence[Layout], main: Layout) -> Layout:
-    """Return the header of any data above the main header; a resumed run may have added columns."""
-    above = [row for row in rows if row.header_end < main.header_end]
-    for row, following in pairwise(above):
-        if _has_only_numbers(row):
-            continue
-        shares_a_name = any(name and name in main.names for name in row.names)
-        is_like_main = shares_a_name and not any(map(_is_numeric, row.names))
-        if _has_only_numbers(following) or (
-            is_like_main and any(map(_is_numeric, following.names))
-        ):
-            return row
-    return main
-
-
-def _filled(cells: Sequence[str]) -> list[str]:
-    return list(filter(None, map(str.strip, cells)))
-
-
-def _has_only_numbers(row: Layout) -> bool:
-    return all(map(_is_numeric, _filled(row.names)))
-
-
-def _is_numeric(cell: str) -> bool:
-    return _is_float(cell) or is_number(cell)
-
-
-def _is_float(cell: str) -> bool:
-    try:
-        float(cell)
-    except ValueError:
+    def _starts_over(self, values: Mapping[str, Values], step: str, epoch: str) -> bool:
+        """Return whether the step of a metric falls where its epoch rises."""
+        steps = self._by_line(values[step])
+        epochs = self._by_line(values[epoch])
+        for name in filter(self._is_metric, values):
+            lines = values[name].lines
+            if (np.diff(steps[lines]) * np.diff(epochs[lines]) < 0).any():
+                return True
         return False
-    return True
+
+    def _by_line(self, values: Values) -> Numbers:
+        """Return the finite numbers of a column by line, with NaN in the other lines."""
+        numbers = np.full(max(self.lines[-1:], default=0) + 1, np.nan)
+        numbers[values.lines] = np.where(np.isfinite(values.numbers), values.numbers, np.nan)
+        return numbers
+
+    def _drop_rows_without_step(
+        self, steps: Numbers, axis: str, columns: Mapping[str, Column]
+    ) -> None:
+        """Set the step to NaN where it is invalid, and in rows of totals or averages."""
+        steps[~is_step(steps)] = np.nan
+        is_filled = np.zeros(len(steps), dtype=bool)
+        summaries: set[int] = set()
+        for column in columns.values():
+            is_filled[column.lines] = True
+            summaries.update(_summary_lines(column))
+        is_filled[list(summaries)] = False
+        steps[list(summaries)] = np.nan
+        if summaries:
+            self._note_rows("totals and other summaries are left out", sorted(summaries))
+        if lines := np.flatnonzero(is_filled & np.isnan(steps)).tolist():
+            self._note_rows(f"rows without an integer in `{axis}` are left out", lines)
+
+    def _note_gaps_written_as_nan(
+        self, columns: Mapping[str, Column], metrics: Mapping[str, Series]
+    ) -> None:
+        if any(len(columns[name].lines) < len(self.lines) for name in metrics):
+            return
+        for name, series in metrics.items():
+            is_nan = np.isnan(series.values)
+            if (is_nan[:-1] & ~is_nan[1:]).any():
+                self.notes.append(
+                    f"NaN in `{name}` is shown as a logged value: leave the cell empty if nothing was logged"
+                )
+                return
+
+    def _is_metric(self, name: str) -> bool:
+        is_index = name in self.layout.index_names() or PANDAS_INDEX.fullmatch(name)
+        return not is_index and name.lower() not in (*STEP_NAMES, EPOCH)
+
+    def _note_rows(self, what: str, lines: Sequence[int]) -> None:
+        others = f" and {len(lines) - 1:,} more" if len(lines) > 1 else ""
+        self.notes.append(f"{what}: line {lines[0]}{others}")
+
+
+def _find_columns(wanted: Sequence[str], names: Mapping[str, object]) -> list[str]:
+    """Return the columns with these names, followed by those that differ in letter case."""
+    exact = [name for name in wanted if name in names]
+    return exact + [name for name in names if name.lower() in wanted and name not in exact]
+
+
+def _with_logged_numbers(cells: Cells, parsed: Parsed) -> tuple[Numbers, NDArray[np.bool_]]:
+    """Return the value of each cell, and which cells are numbers. Unlike in a table, NaN is one."""
+    numbers = parsed.by_row().copy()
+    numbers[parsed.invalid_rows()] = np.nan
+    is_number = ~np.isnan(numbers)
+    if not is_number.all():
+        texts = cells.slice(0, len(cells))
+        for row in np.flatnonzero(~is_number).tolist():
+            if LOGGED_NUMBER.fullmatch(texts[row]):
+                numbers[row] = float(texts[row])
+                is_number[row] = True
+    return numbers, is_number
+
+
+def _summary_lines(column: Column) -> Iterator[int]:
+    """Yield the lines with a label such as Average. A label that occurs again is a category."""
+    if column.cells.parsed.invalid:
+        distinct, codes = column.cells.factorized
+        for code in np.flatnonzero(np.bincount(codes) == 1).tolist():
+            if LABEL.fullmatch(distinct[code].strip()):
+                yield int(column.lines[np.argmax(codes == code)])

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-import codecs
+import gzip
 import os
 import stat
-from contextlib import suppress
+import zlib
 from typing import IO, TYPE_CHECKING
+
+from rich.filesize import decimal
 
 from lightning_sgd._system.files import atomic_path
 
@@ -17,8 +19,6 @@ MAX_TEXT = 2**24
 """Maximum size of a text file, in bytes."""
 MAX_FIGURE = 2**25
 """Maximum size of an embedded figure, in bytes."""
-SAMPLE = 2**20
-"""Number of leading bytes used to detect the encoding."""
 
 
 class ReportError(ValueError):
@@ -72,7 +72,7 @@ def open_binary(file: Path, folder: Path | None = None) -> IO[bytes]:
 
 
 def read_binary(file: Path, limit: int, folder: Path | None = None) -> bytes:
-    """Read a whole file.
+    """Read a whole file, and decompress it if its name ends with ``.gz``.
 
     Args:
         file: The file.
@@ -80,14 +80,18 @@ def read_binary(file: Path, limit: int, folder: Path | None = None) -> bytes:
         folder: If given, reject symlinks that point outside this folder.
     """
     with open_binary(file, folder) as opened:
-        content = opened.read(limit + 1)
+        is_compressed = file.suffix.lower() == ".gz"
+        try:
+            content = (gzip.GzipFile(fileobj=opened) if is_compressed else opened).read(limit + 1)
+        except (OSError, EOFError, zlib.error) as error:
+            raise ReportError(f"'{file}' cannot be read: {error}") from error
     if len(content) > limit:
-        raise ReportError(f"'{file}' is larger than {limit // 1024:,} KiB: too large to be read")
+        raise ReportError(f"'{file}' is larger than {decimal(limit)}: too large to be read")
     return content
 
 
 def read_text(file: Path, limit: int = MAX_TEXT, folder: Path | None = None) -> str:
-    """Read a text in UTF-8, UTF-16 with a byte-order mark, or cp1252.
+    """Read a text in UTF-8.
 
     Args:
         file: The file.
@@ -96,42 +100,15 @@ def read_text(file: Path, limit: int = MAX_TEXT, folder: Path | None = None) -> 
     """
     content = read_binary(file, limit, folder)
     try:
-        return content.decode(encoding_of(content, file))
+        return content.decode("utf-8-sig")
     except UnicodeDecodeError as error:
-        raise not_text(file) from error
-
-
-def encoding_of(sample: bytes, file: Path) -> str:
-    """Find the encoding of a text by its first bytes.
-
-    Args:
-        sample: The leading bytes. The last character may be truncated.
-        file: Where they come from, for the message.
-
-    Example:
-        >>> from pathlib import Path
-        >>> [encoding_of("é".encode(name), Path("x")) for name in ("utf-8", "utf-16", "cp1252")]
-        ['utf-8-sig', 'utf-16', 'cp1252']
-    """
-    if sample.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return "utf-16"
-    if b"\0" in sample:
-        raise not_text(file)
-    for encoding in ("utf-8-sig", "cp1252"):
-        with suppress(UnicodeDecodeError):
-            codecs.getincrementaldecoder(encoding)().decode(sample, final=len(sample) < SAMPLE)
-            return encoding
-    raise not_text(file)
-
-
-def not_text(file: Path) -> ReportError:
-    """Make the error for a file that holds no text."""
-    return ReportError(f"'{file}' is not UTF-8, UTF-16 or cp1252 text: save it as UTF-8")
+        raise ReportError(f"'{file}' is not UTF-8 text: save it as UTF-8") from error
 
 
 def write_file(file: Path, content: bytes) -> None:
     """Write a file atomically. An existing symlink is replaced, not followed."""
     try:
+        file.parent.mkdir(parents=True, exist_ok=True)  # a run in a database may have no folder
         with atomic_path(file) as part, part.open("xb") as opened:
             opened.write(content)
     except OSError as error:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from lightning_sgd._run.finding import full_text, sentences
 from lightning_sgd._system.terminal import console as terminal
-from lightning_sgd._system.terminal import printable, spell
+from lightning_sgd._system.terminal import printable
 from lightning_sgd.report.files import ReportError, write_file
 from lightning_sgd.report.findings import Findings, damaged_files, read_findings
 from lightning_sgd.report.page import Run, page
@@ -39,8 +39,8 @@ MAX_OTHERS = 5
 def report(run: str | Path, console: Console | None = None) -> None:
     """Print a summary of a run, and save a plot and an HTML report next to its metrics.
 
-    Supports Lightning's ``CSVLogger``, TensorBoard event files, the MLflow file store and the local logs of Weights
-    & Biases.
+    Supports Lightning's ``CSVLogger``, TensorBoard event files, MLflow's file store and SQLite database, and the
+    local logs of Weights & Biases.
 
     Args:
         run: The run folder, or a parent folder, in which case the most recent run is used. Of the replicas of
@@ -67,9 +67,7 @@ def report(run: str | Path, console: Console | None = None) -> None:
     ):
         if part is not None:
             console.print(part)
-    for line in (*_messages(findings), *lines):
-        text = spell(printable(line), console.encoding)
-        console.print(text, markup=False, highlight=False, soft_wrap=True)
+    _print(console, [*_messages(findings), *lines])
 
 
 def compare(runs: Sequence[str | Path], console: Console | None = None) -> None:
@@ -90,14 +88,18 @@ def compare(runs: Sequence[str | Path], console: Console | None = None) -> None:
         if table is not None:
             console.print(table)
     for name, log in zip(names, logs, strict=True):
-        text = spell(f"{name}: {printable(log.folder)}", console.encoding)
-        console.print(text, markup=False, highlight=False, soft_wrap=True)
+        _print(console, [f"{name}: {log.folder}", *(f"note     {note}" for note in log.notes)])
 
 
 def renew_page(folder: Path) -> str:
     """Regenerate a run's HTML report. Return its path, or the reason it was skipped."""
     log = read_run(folder)
     return _page(log, describe_run(log.config), *_findings(log))
+
+
+def _print(console: Console, lines: Sequence[str]) -> None:
+    for line in lines:
+        console.print(printable(line), markup=False, highlight=False, soft_wrap=True)
 
 
 def _findings(log: RunLog) -> tuple[Findings, list[str]]:
@@ -151,6 +153,8 @@ def _where(
 
 def _plot(log: RunLog) -> str:
     """Save the plot. Return its path, or the reason it was skipped."""
+    if not log.metrics:
+        return "none: no metrics were read"
     if not can_plot(log.metrics):
         return "none: no loss or accuracy was logged"
     title = _title(log.config) or log.name

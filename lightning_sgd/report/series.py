@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -10,10 +11,15 @@ import numpy as np
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike, NDArray
 
+STEP_NAMES = ("step", "trainer/global_step", "global_step", "_step")
+"""In order of preference. The last is the number of calls that Weights & Biases counts."""
+EPOCH = "epoch"
+MAX_STEP = 2**62
+
 
 @dataclass(slots=True, eq=False)
 class Series:
-    """The values of one metric in the order in which they were logged.
+    """The values of one metric and the step of each.
 
     Attributes:
         values: The values. May contain NaN if training diverged.
@@ -37,6 +43,27 @@ class Series:
         )
 
     __hash__ = None  # type: ignore[assignment]  # arrays have no hash
+
+
+def is_step(numbers: ArrayLike) -> NDArray[np.bool_]:
+    """Return which numbers are integers that a series can hold."""
+    is_valid: NDArray[np.bool_] = (np.abs(numbers) < MAX_STEP) & (np.floor(numbers) == numbers)
+    return is_valid
+
+
+def in_order_of_steps(metrics: Mapping[str, Series]) -> tuple[dict[str, Series], list[str]]:
+    """Sort each series by its steps, with a note if that changes any. Values of one step keep their order."""
+    ordered = dict(metrics)
+    unordered = [name for name, series in metrics.items() if (np.diff(series.steps) < 0).any()]
+    for name in unordered:
+        order = np.argsort(metrics[name].steps, kind="stable")
+        ordered[name] = Series(metrics[name].steps[order], metrics[name].values[order])
+    if not unordered:
+        return ordered, []
+    note = f"the steps of `{unordered[0]}` do not rise throughout the log, so its values are sorted by step"
+    if (np.diff(ordered[unordered[0]].steps) == 0).any():
+        note += ". Some steps occur twice, as after a restart, or if the log has several runs"
+    return ordered, [note]
 
 
 def thin(series: Series, limit: int) -> Series:

@@ -12,24 +12,25 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from lightning_sgd._run.metric_keys import without_duplicates
+from lightning_sgd._system.files import expand_home
 from lightning_sgd._system.run_files import EVENTS, FINDINGS, HPARAMS, METRICS
 from lightning_sgd._system.terminal import printable
+from lightning_sgd.report import mlflow_log
 from lightning_sgd.report.config import find_config, read_config, without_secrets
-from lightning_sgd.report.csv_log import MAX_STEP, read_csv
+from lightning_sgd.report.csv_log import read_csv
 from lightning_sgd.report.files import ReportError, is_within, read_text
-from lightning_sgd.report.series import Series
-from lightning_sgd.report.wandb_log import read_history
+from lightning_sgd.report.series import EPOCH, Series, in_order_of_steps
+from lightning_sgd.report.wandb_log import find_step, is_metric, read_history
 
+COMPRESSED_METRICS = f"{METRICS}.gz"
 LOG_FILES = {
-    "csv": METRICS,
+    "csv": f"{METRICS}*",
     "findings": FINDINGS,
     "mlflow": "metrics/**/*",
     "tensorboard": f"{EVENTS}*",
     "wandb": "run-*.wandb",
 }
 """By kind of folder, the files that training writes, and a report does not."""
-MAX_LINES = 2**27
-"""Maximum size of an MLflow metric file, in bytes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,11 +64,12 @@ def find_runs(path: Path) -> list[Path]:
     """Find the runs in a folder, newest first.
 
     Args:
-        path: The folder of a run, its ``metrics.csv``, or any folder above it.
+        path: The folder of a run, its ``metrics.csv``, any folder above it, or a database of MLflow.
 
     Returns:
-        Folders of runs, or the file that was given.
+        Folders of runs, or one file.
     """
+    path = expand_home(path)
     try:
         if not path.exists():
             raise ReportError(f"run folder '{path}' does not exist")
@@ -75,12 +77,17 @@ def find_runs(path: Path) -> list[Path]:
             return [path]
         folders = (Path(folder) for folder, _, _ in os.walk(path))  # follows no links
         found = _without_copies({folder: kind for folder in folders if (kind := _kind(folder))})
-        if not found:
-            raise ReportError(
-                f"no {METRICS} in or below '{path}': train with Lightning's CSVLogger; TensorBoard, MLflow (file "
-                "store) and Weights & Biases runs are also supported"
-            )
-        return sorted(found, key=lambda folder: (-_written(folder), str(folder)))
+        if found:
+            return sorted(found, key=lambda folder: (-_written(folder), str(folder)))
+        # Without a plug-in, a run in a database has at most a folder of checkpoints.
+        if mlflow_log.run_name(path):
+            return [path]
+        if (path / mlflow_log.DATABASE).is_file():
+            return [path / mlflow_log.DATABASE]
+        raise ReportError(
+            f"no {METRICS} in or below '{path}': train with Lightning's CSVLogger; TensorBoard, MLflow and "
+            "Weights & Biases runs are also supported"
+        )
     except OSError as error:
         raise ReportError(f"'{path}' cannot be read: {error.strerror}") from error
 
@@ -88,12 +95,13 @@ def find_runs(path: Path) -> list[Path]:
 def read_run(run: Path) -> RunLog:
     """Read what was stored of a run."""
     try:
-        log = READERS[_kind(run)](run) if run.is_dir() else _read_csv_logger(run)
-        return replace(log, metrics=without_duplicates(log.metrics))
+        log = READERS[_kind(run)](run) if run.is_dir() else _read_file(run)
     except FileNotFoundError as error:
         raise ReportError(f"'{error.filename}' does not exist any more") from error
     except OSError as error:
         raise ReportError(f"'{run}' cannot be read: {error.strerror}") from error
+    metrics, notes = in_order_of_steps(without_duplicates(log.metrics))
+    return replace(log, metrics=metrics, notes=(*log.notes, *notes))
 
 
 def _without_copies(kinds: Mapping[Path, str]) -> list[Path]:
@@ -126,7 +134,7 @@ def _kind(folder: Path) -> str:
         names = {entry.name for entry in os.scandir(folder)}
     except OSError:
         return ""
-    if METRICS in names:
+    if METRICS in names or COMPRESSED_METRICS in names:
         return "csv"
     if {"meta.yaml", "metrics"} <= names:
         return "mlflow"
@@ -147,12 +155,18 @@ def _written(folder: Path) -> float:
     return max(times)
 
 
-def _read_csv_logger(run: Path) -> RunLog:
-    path = run / METRICS if run.is_dir() else run
-    folder = path.parent
-    # A file that is named itself may be a link; one that is found may not lead elsewhere.
-    metrics, notes = read_csv(path, folder if run.is_dir() else None)
-    return _with_config(folder, path, metrics, notes)
+def _read_file(file: Path) -> RunLog:
+    """Read a file that the user has named. Unlike one that is found, it may be a link."""
+    if file.suffix in mlflow_log.DATABASE_SUFFIXES:
+        return _read_newest_in_database(file)
+    return _with_config(file.parent, file, *read_csv(file))
+
+
+def _read_csv_logger(folder: Path) -> RunLog:
+    file = folder / METRICS
+    if not os.path.lexists(file):
+        file = folder / COMPRESSED_METRICS
+    return _with_config(folder, file, *read_csv(file, folder))
 
 
 def _with_config(
@@ -172,16 +186,18 @@ def _with_settings(log: RunLog, file: Path) -> RunLog:
     return replace(log, config_file=file if text else None, config_text=text, config=config)
 
 
-def _findings_only(folder: Path, problem: str = f"has no {METRICS}") -> RunLog:
+def _findings_only(folder: Path, problem: str) -> RunLog:
     """Read a run without metrics, which is worth a report only if it has findings."""
     if not (folder / FINDINGS).is_file():
-        raise ReportError(f"'{folder}' {problem}")
-    return _with_config(folder, folder, {}, [f"'{printable(folder)}' {problem}"])
+        raise ReportError(problem)
+    return _with_config(folder, folder, {}, [printable(problem)])
 
 
 def _read_tensorboard(folder: Path) -> RunLog:
     if find_spec("tensorboard") is None:
-        return _findings_only(folder, "is a TensorBoard run: `pip install tensorboard` to read it")
+        return _findings_only(
+            folder, f"'{folder}' is a TensorBoard run: `pip install tensorboard` to read it"
+        )
     from tensorboard.backend.event_processing import event_accumulator
 
     # A file that is a link or a pipe would be followed by the reader of TensorBoard.
@@ -202,61 +218,61 @@ def _read_tensorboard(folder: Path) -> RunLog:
         Exception
     ) as error:  # of protobuf and of the reader, for files that are cut or no event files
         raise ReportError(f"'{folder}' contains no readable event files: {error}") from error
-    series.pop("epoch", None)
+    series.pop(EPOCH, None)
     if not series:
-        return _findings_only(folder, "contains no metrics: TensorBoard stored no scalars")
+        return _findings_only(
+            folder, f"'{folder}' contains no metrics: TensorBoard stored no scalars"
+        )
     notes = ["read from TensorBoard event files"]
     log = _with_config(folder, folder, dict(sorted(series.items())), notes)
     return log if log.config_file else _with_settings(log, folder / HPARAMS)
 
 
-def _read_mlflow(folder: Path) -> RunLog:
-    series: dict[str, Series] = {}
-    skipped = 0
-    root = folder / "metrics"
-    for place, _, names in os.walk(root):
-        for name in names:
-            file = Path(place) / name
-            key = printable(file.relative_to(root).as_posix())
-            lines = read_text(file, MAX_LINES, folder).splitlines()
-            values = [value for line in lines if (value := _mlflow_value(line))]
-            skipped += len(lines) - len(values)
-            if values and key != "epoch":
-                series[key] = Series(*zip(*values, strict=True))
-    if not series:
-        return _findings_only(folder, "contains no metrics: MLflow stored none")
-    notes = ["read from the MLflow file store"]
-    if skipped:
-        notes.append(f"skipped {skipped:,} lines without a valid value and step")
-    parameters = {
-        printable(file.name): printable(_one_line(file, folder))
-        for file in sorted((folder / "params").glob("*"))
-    }
-    log = _with_config(folder, folder, dict(sorted(series.items())), notes)
-    return log if log.config_file else replace(log, config_text=without_secrets(parameters)[0])
-
-
-def _mlflow_value(line: str) -> tuple[int, float] | None:
-    """Take step and value from a line of time stamp, value and step; ``None`` for another line."""
+def _read_mlflow_files(folder: Path) -> RunLog:
     try:
-        _, value, step = line.split(" ")[:3]
-        taken = int(step), float(value)
-    except ValueError:
-        return None
-    return taken if abs(taken[0]) < MAX_STEP else None
+        return _from_mlflow(folder, folder, mlflow_log.read_file_store(folder))
+    except ReportError as error:
+        return _findings_only(folder, str(error))
 
 
-def _one_line(file: Path, folder: Path) -> str:
+def _read_mlflow_database(folder: Path, name: str) -> RunLog:
     try:
-        return read_text(file, folder=folder)
-    except (OSError, ReportError):
-        return ""
+        database = mlflow_log.find_database(folder, name)
+        return _from_mlflow(folder, database, mlflow_log.read_database(database, name))
+    except ReportError as error:
+        return _findings_only(folder, str(error))
+
+
+def _read_newest_in_database(database: Path) -> RunLog:
+    names = mlflow_log.runs_in(database)
+    if not names:
+        raise ReportError(f"'{database}' contains no runs")
+    folder = database.parent / names[0]
+    if not is_within(folder, database.parent):
+        raise ReportError(f"'{folder}' is a symlink: replace it with a copy")
+    log = _from_mlflow(folder, database, mlflow_log.read_database(database, names[0]))
+    if len(names) == 1:
+        return log
+    note = f"showing the newest of {len(names)} runs; pass a folder <experiment ID>/<run ID> to select another"
+    return replace(log, notes=(*log.notes, note))
+
+
+def _from_mlflow(folder: Path, source: Path, stored: mlflow_log.Stored) -> RunLog:
+    if not stored.metrics:
+        raise ReportError(f"'{folder}' contains no metrics: MLflow stored none")
+    log = _with_config(folder, source, stored.metrics, [])
+    if log.config_file:
+        return log
+    return replace(log, config_text=without_secrets(stored.parameters)[0])
 
 
 def _read_results(folder: Path) -> RunLog:
-    """Read a folder that has findings, with the metrics that Weights & Biases keeps beside it."""
-    if not (files := _wandb_logs_of(folder)):
-        return _findings_only(folder)
+    """Read the folder of a run whose metrics a tracker keeps elsewhere."""
+    files = _wandb_logs_of(folder)
+    if not files and (name := mlflow_log.run_name(folder)):
+        return _read_mlflow_database(folder, name)
+    if not files:
+        return _findings_only(folder, f"'{folder}' has no {METRICS}")
     metrics, notes = read_history(files[-1])
     if len(files) > 1:
         notes.append(f"the run was started {len(files)} times: the metrics are those of the last")
@@ -269,48 +285,38 @@ def _read_wandb(folder: Path) -> RunLog:
     uploaded = folder / "files"
     has_findings = (uploaded / FINDINGS).is_file() and is_within(uploaded, folder)
     if not (metrics or has_findings):
-        return _read_wandb_summary(folder)
+        return _read_wandb_summary(folder, notes[0])
     return RunLog(uploaded if has_findings else folder, file, metrics, notes=tuple(notes))
 
 
-def _read_wandb_summary(folder: Path) -> RunLog:
-    remedy = "its log has no history; pass both CSVLogger and WandbLogger to the Trainer"
+def _read_wandb_summary(folder: Path, cause: str) -> RunLog:
+    """Read the last values of a run whose log gives none."""
     try:
         found = json.loads(read_text(folder / "files" / "wandb-summary.json", folder=folder))
-    except (FileNotFoundError, ValueError, RecursionError) as error:
-        raise ReportError(f"'{folder}' is a Weights & Biases run: {remedy}") from error
-    found = found if isinstance(found, dict) else {}
-    step = found.get("trainer/global_step", found.get("_step", 0))
-    # Integers of any length can be compared; the comparison of NaN is false.
-    at = int(step) if isinstance(step, (int, float)) and abs(step) < MAX_STEP else None
-    series = {
-        printable(key): Series([at or 0], [float(value)])
-        for key, value in _wandb_values(found)
-        if key not in {"epoch", "trainer/global_step"}
-    }
-    if not series:
-        raise ReportError(f"'{folder}' is a Weights & Biases run without summary values: {remedy}")
-    notes = [f"only the last values of this Weights & Biases run are shown: {remedy}"]
-    if at is None:
-        notes.append("the stored step is invalid: using 0")
-    return RunLog(folder, folder, dict(sorted(series.items())), notes=tuple(notes))
+        values = dict(_wandb_values(found if isinstance(found, dict) else {}))
+        step = int(values[find_step(values)])
+    except (FileNotFoundError, ValueError, RecursionError):
+        values = {}
+    names = sorted(filter(is_metric, values))
+    if not names:
+        raise ReportError(f"'{folder}' has no metrics that can be read. {cause}")
+    series = {printable(name): Series([step], [values[name]]) for name in names}
+    return RunLog(folder, folder, series, notes=(f"only the last values are shown. {cause}",))
 
 
 def _wandb_values(summary: Mapping[str, object]) -> Iterator[tuple[str, float]]:
     for key, value in summary.items():
         is_number = isinstance(value, (int, float)) and not isinstance(value, bool)
-        if is_number and not key.startswith("_"):
+        if is_number or value in ("NaN", "Infinity", "-Infinity"):
             # By way of the text: an integer of more than 309 digits is infinite, as it is in a table.
-            yield key, float(str(value))
-        elif value in ("NaN", "Infinity", "-Infinity"):
             yield key, float(str(value))
 
 
 READERS: Mapping[str, Callable[[Path], RunLog]] = {
     "csv": _read_csv_logger,
-    "": _read_csv_logger,
+    "": _read_results,
     "findings": _read_results,
-    "mlflow": _read_mlflow,
+    "mlflow": _read_mlflow_files,
     "tensorboard": _read_tensorboard,
     "wandb": _read_wandb,
 }

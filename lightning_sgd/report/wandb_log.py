@@ -1,21 +1,20 @@
 """Read the history from a ``run-<id>.wandb`` file, for which the library has no reader of its own.
 
 After a header, the file is a log in LevelDB's format: blocks of 32 KiB with checksummed fragments. Each record is a
-protocol buffer, of which only the logged numbers are decoded.
+protocol buffer, which the library's classes decode.
 """
 
 from __future__ import annotations
 
 import struct
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from typing import IO, TYPE_CHECKING
+from typing import IO, TYPE_CHECKING, Any
 
 from lightning_sgd._system.terminal import printable
-from lightning_sgd.report.csv_log import MAX_STEP
 from lightning_sgd.report.files import MAX_TEXT, open_binary
-from lightning_sgd.report.series import Series
+from lightning_sgd.report.series import EPOCH, Series, is_step
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -26,40 +25,60 @@ FRAGMENT = struct.Struct("<IHB")
 """Checksum, length and kind."""
 FULL, LAST = 1, 4
 """The kinds of fragment that end a record."""
-# Field numbers in W&B's protocol buffers.
-HISTORY = 2  # of a Record
-ITEM = 1  # of a HistoryRecord
-KEY = 1  # of a HistoryItem, as are the next two
-NESTED_KEY = 2
-VALUE_JSON = 16
-VARINT, BYTES = 0, 2
-FIXED_SIZES = {1: 8, 5: 4}
-"""By wire type."""
-STEP = "trainer/global_step"
-QUOTED_NUMBERS = b'"NaN"', b'"Infinity"', b'"-Infinity"'
+CALLS = "_step"
+"""W&B's own step, which counts the calls of ``log`` unless they set it."""
+STEP_KEYS = "trainer/global_step", "global_step", "step", CALLS
+"""In order of preference."""
+QUOTED_NUMBERS = '"NaN"', '"Infinity"', '"-Infinity"'
 CUT_OFF = "is cut off, as while the run is open or after it was killed"
 
 
 def read_history(file: Path) -> tuple[dict[str, Series], list[str]]:
-    """Return the logged numbers by Lightning's step, and a note if the rest of the file cannot be read."""
+    """Return the logged numbers by Lightning's step, and notes on what cannot be read."""
+    name = printable(file.name)
+    try:
+        from google.protobuf.message import DecodeError
+        from wandb.proto.wandb_internal_pb2 import Record
+    except ImportError:
+        return {}, [f"{name} is a log of Weights & Biases: `pip install wandb` to read it"]
     steps: dict[str, list[int]] = {}
     values: dict[str, list[float]] = {}
+    by_calls: set[str] = set()
     notes = []
     with open_binary(file, file.parent) as opened:
+        rows = (_numbers(Record.FromString(record).history.item) for record in records(opened))
         try:
-            for row in filter(None, map(_row, records(opened))):
-                step = row.get(STEP, row.get("_step", 0))
-                if not abs(step) < MAX_STEP:
-                    raise ValueError("has an invalid step")
-                for key in row.keys() - {STEP, "epoch"}:
-                    if not key.startswith("_"):
-                        steps.setdefault(key, []).append(int(step))
-                        values.setdefault(key, []).append(row[key])
+            for row in filter(None, rows):
+                step_key = find_step(row)
+                for key in filter(is_metric, row):
+                    steps.setdefault(key, []).append(int(row[step_key]))
+                    values.setdefault(key, []).append(row[key])
+                    if step_key == CALLS:
+                        by_calls.add(key)
+        except DecodeError:
+            notes.append(f"{name} is damaged: any later values are missing")
         except ValueError as error:
-            notes.append(f"{printable(file.name)} {error}: any later values are missing")
+            notes.append(f"{name} {error}: any later values are missing")
+    if by_calls:
+        notes.append(
+            f"`{min(by_calls)}` has no step of the Trainer, and is shown at W&B's own step"
+        )
     if not (steps or notes):
-        notes.append(f"{printable(file.name)} has no values: W&B writes them late, in blocks")
+        notes.append(f"{name} has no values: W&B writes them late, in blocks")
     return {key: Series(steps[key], values[key]) for key in sorted(steps)}, notes
+
+
+def find_step(row: Mapping[str, float]) -> str:
+    """Return the key of a row's step, or raise a ``ValueError`` that completes a sentence about its file."""
+    key = next((key for key in STEP_KEYS if key in row), None)
+    if key is None or not is_step(row[key]):
+        raise ValueError("has values without a valid step")
+    return key
+
+
+def is_metric(key: str) -> bool:
+    """Return whether a key is neither a counter nor one of W&B's own."""
+    return key not in (*STEP_KEYS, EPOCH) and not key.startswith("_")
 
 
 def records(file: IO[bytes]) -> Iterator[bytes]:
@@ -96,53 +115,21 @@ def _fragment(block: bytes, place: int) -> tuple[int, bytes]:
     return kind, block[start : start + length]
 
 
-def _row(record: bytes) -> dict[str, float]:
-    """Return the numbers of a history record, without the sizes of images and tables."""
-    numbers: dict[tuple[bytes, ...], float] = {}
+def _numbers(items: Iterable[Any]) -> dict[str, float]:
+    """Return the numbers among the items of a history record, without the sizes of images and tables."""
+    numbers: dict[tuple[str, ...], float] = {}
     media = set()
-    for history in _values(record, HISTORY):
-        for item in _values(history, ITEM):
-            fields = list(_strings(item))
-            path = tuple(value for number, value in fields if number in (KEY, NESTED_KEY) and value)
-            if path[-1:] == (b"_type",):
-                media.add(path[:-1])
-            if (text := dict(fields).get(VALUE_JSON)) is None:
-                raise ValueError("has values in an unknown format")
-            with suppress(ValueError):  # it is no number
-                numbers[path] = float(text.strip(b'"') if text in QUOTED_NUMBERS else text)
+    for item in items:
+        path = tuple(filter(None, [item.key, *item.nested_key]))
+        if path[-1:] == ("_type",):
+            media.add(path[:-1])
+        text = item.value_json
+        if not text:
+            raise ValueError("has values in an unknown format")
+        with suppress(ValueError):  # it is no number
+            numbers[path] = float(text.strip('"') if text in QUOTED_NUMBERS else text)
     return {
-        printable(b".".join(path).decode(errors="replace")): value
+        printable(".".join(path)): value
         for path, value in numbers.items()
         if path and media.isdisjoint(path[:length] for length in range(len(path)))
     }
-
-
-def _values(message: bytes, wanted: int) -> Iterator[bytes]:
-    return (value for number, value in _strings(message) if number == wanted)
-
-
-def _strings(message: bytes) -> Iterator[tuple[int, bytes]]:
-    """Yield the number and content of each string or message in a protocol buffer."""
-    place = 0
-    while place < len(message):
-        tag, place = _varint(message, place)
-        number, wire_type = divmod(tag, 8)
-        if wire_type == VARINT:
-            _, place = _varint(message, place)
-        elif wire_type == BYTES:
-            length, place = _varint(message, place)
-            yield number, message[place : place + length]
-            place += length
-        elif wire_type in FIXED_SIZES:
-            place += FIXED_SIZES[wire_type]
-        else:
-            raise ValueError("is damaged")
-
-
-def _varint(message: bytes, place: int) -> tuple[int, int]:
-    value = 0
-    for index, byte in enumerate(message[place : place + 10]):
-        value |= (byte & 0x7F) << (7 * index)
-        if byte < 0x80:
-            return value, place + index + 1
-    raise ValueError("is damaged")

@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from difflib import get_close_matches
 from itertools import product
 from pathlib import Path
 from typing import Any
 
+from lightning_sgd._inputs.spelling import closest
 from lightning_sgd._inputs.validation import InputError
 from lightning_sgd.study.configs import Config, overridden, read_config, read_mapping
 from lightning_sgd.study.idx import DEBIAN_FOLDER
@@ -180,7 +180,7 @@ def _checked(entry: object, types: Mapping[str, Any], where: str) -> Config:
     if not isinstance(entry, dict):
         raise InputError(f"expected keys and values in {where}, got {entry!r}")
     for key, value in entry.items():
-        known = ", ".join(get_close_matches(str(key), types, 1) or types)
+        known = ", ".join(closest(key, types, limit=1) or types)
         _require(key in types, f"unknown key '{key}' in {where}: use {known}")
         kind = {str: "text", dict: "keys and values", int: "an integer"}.get(types[key], "a number")
         fits = value is None or (isinstance(value, types[key]) and not isinstance(value, bool))

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import torch
 from lightning.pytorch import Trainer
+from rich.filesize import decimal
 from torch import Tensor
 
 from lightning_sgd._run.finding import Finding, same_data
@@ -17,7 +18,6 @@ from lightning_sgd.strategies._averaging.skew_meter import SkewMeter
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.replica_groups import Counterparts
 from lightning_sgd.strategies._core.step import Step
-from lightning_sgd.strategies._core.traffic_log import format_bytes
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 
 NUM_KEPT_COPIES = 2
@@ -215,7 +215,7 @@ class DriftControl:
                 severity="info",
                 code="skewed_data",
                 summary=f"the ranks hold different data, so the drift{which} is corrected from step {step} on. That "
-                f"adds half a byte per parameter to each round, and {format_bytes(memory)} to each rank's memory.",
+                f"adds half a byte per parameter to each round, and {decimal(memory)} to each rank's memory.",
                 details=details,
                 values=values | {"memory_bytes": memory},
             )

@@ -12,6 +12,7 @@ from zipfile import BadZipFile, ZipFile
 
 from lightning.fabric.plugins import CheckpointIO, TorchCheckpointIO
 from lightning.pytorch.utilities import rank_zero_warn
+from rich.filesize import decimal
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
@@ -119,7 +120,7 @@ def warn_unless_it_fits(
     if available is not None and COPIES * size > available:
         rank_zero_warn(
             "Saving to a URL or with a custom or asynchronous `CheckpointIO` gathers the state of all ranks in the "
-            f"memory of rank 0: about {COPIES * size / 1e9:.3g} GB or more, but {available / 1e9:.3g} GB are "
+            f"memory of rank 0: about {decimal(COPIES * size)} or more, but {decimal(available)} are "
             "available. Save to a local path with the default `CheckpointIO`, which streams the file."
         )
 

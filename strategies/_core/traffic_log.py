@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from itertools import cycle
 
 from lightning.pytorch import Trainer
+from rich.filesize import decimal
 from torch.nn import Module
 from torch.nn.parameter import is_lazy
 
@@ -97,7 +98,7 @@ class TrafficLog:
         if any(is_lazy(tensor) for replica in method.replicas for tensor in replica.tensors):
             size = "a number of bytes, known after the first batch,"
         else:
-            size = format_bytes(sum(replica.num_bytes for replica in method.replicas))
+            size = decimal(sum(replica.num_bytes for replica in method.replicas))
         if exchange is None:
             what = "1 rank, nothing to exchange" + detail(f", {size} of {method.exchanged}")
             return what + (how and ", " + how)
@@ -230,18 +231,4 @@ class TrafficLog:
 
 
 def _total(num_bytes: float) -> str:
-    return format_bytes(num_bytes) if num_bytes >= 1e6 else f"{num_bytes / 1e6:.3g} MB"
-
-
-def format_bytes(num_bytes: float) -> str:
-    """Write a number of bytes with a unit.
-
-    Example:
-        >>> [format_bytes(x) for x in (780, 5224, 94_300_000, 12.4e9)]
-        ['0.78 kB', '5.22 kB', '94.3 MB', '12.4 GB']
-    """
-    size, units = num_bytes / 1e3, ["kB", "MB", "GB", "TB", "PB"]
-    while size >= 999.5 and len(units) > 1:
-        size /= 1e3
-        del units[0]
-    return f"{size:.3g} {units[0]}"
+    return decimal(round(num_bytes))

@@ -14,6 +14,7 @@ import torch.distributed as dist
 from lightning.pytorch import Trainer
 from lightning.pytorch.trainer.states import TrainerFn
 from lightning.pytorch.utilities.exceptions import SIGTERMException
+from rich.filesize import decimal
 from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
@@ -44,7 +45,6 @@ from lightning_sgd.strategies._averaging.rounds import Rounds
 from lightning_sgd.strategies._checkpoints.contents import KEY
 from lightning_sgd.strategies._checkpoints.saved_weights import SavedWeights
 from lightning_sgd.strategies._comm.fingerprints import checksums, short_hash
-from lightning_sgd.strategies._core.traffic_log import format_bytes
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 from lightning_sgd.strategies.elastic_local_sgd import settings
 from lightning_sgd.strategies.elastic_local_sgd.coordinator import Coordinator
@@ -340,7 +340,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
 
     def _introduction(self) -> MessageLike:
         ranks = "" if self.world_size == 1 else f" with {self.world_size} ranks"
-        size = format_bytes(self.replicas[0].num_bytes)
+        size = decimal(self.replicas[0].num_bytes)
         what = f"replica {self.replica_id} of {self.num_replicas}{ranks}, " + detail(
             f"{size} of parameters, "
         )
@@ -467,7 +467,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
             ),
             details=(
                 f"The run had {coordinator.num_commits} rounds; replica {self.replica_id} sent "
-                f"{format_bytes(traffic.num_bytes)} and waited {traffic.seconds:.2f} s."
+                f"{decimal(round(traffic.num_bytes))} and waited {traffic.seconds:.2f} s."
             ),
             values={"bytes_sent": traffic.num_bytes, "replicas_lost": num_lost},
         )

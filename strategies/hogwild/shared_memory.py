@@ -13,11 +13,11 @@ from itertools import accumulate
 from pathlib import Path
 
 import torch
+from rich.filesize import decimal
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
-from lightning_sgd.strategies._core.traffic_log import format_bytes
 
 MEMORY = "/dev/shm"  # noqa: S108  # no temporary file: the folder of Linux whose files are in memory
 
@@ -33,8 +33,8 @@ def shared_folder(exchange: Collectives, num_bytes: int) -> Iterator[Path]:
     place = MEMORY if Path(MEMORY).is_dir() else tempfile.gettempdir()
     free = shutil.disk_usage(place).free
     remedy = "Start the container with a larger `--shm-size`, or remount the folder with a larger `size`."
-    expected = f"a folder with {format_bytes(num_bytes)} of space for shared tensors"
-    expect(num_bytes <= free, place, expected, Words(f"{format_bytes(free)} free"), remedy)
+    expected = f"a folder with {decimal(num_bytes)} of space for shared tensors"
+    expect(num_bytes <= free, place, expected, Words(f"{decimal(free)} free"), remedy)
     # Nobody takes room before all have compared it: the texts arrive after all have come here.
     made = tempfile.mkdtemp(prefix="lightning-sgd-", dir=place) if exchange.rank == 0 else ""
     try:

@@ -525,7 +525,7 @@ def test_the_line_at_the_start_says_what_is_caught_and_what_it_takes(tmp_path, c
         trainer(tmp_path, **settings).fit(Regression(sgd), batches())
     (first,) = (text for text in caplog.messages if "every step" in text)
     assert (
-        "gradients of the 4 micro-batches of a step, 49 coordinates, every step, up to 0.00941 MB"
+        "gradients of the 4 micro-batches of a step, 49 coordinates, every step, up to 9.4 kB"
         in first
     )
 

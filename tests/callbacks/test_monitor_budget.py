@@ -206,7 +206,7 @@ def test_cost_and_progress_are_printed_before_the_work_is_done(fit, monkeypatch)
         monkeypatch.setattr(target, lambda text: lines.append((Timed.now, text)))
     fit(tail_index(num_batches=20, max_overhead=None), max_steps=1)
     assert lines[:3] == [
-        (2, "TailIndexMonitor: expect about 20.0 s and up to 0.047 MB for the first measurement."),
+        (2, "TailIndexMonitor: expect about 20.0 s and up to 47.0 kB for the first measurement."),
         (4, "TailIndexMonitor: measuring, 2/18 batches, about 16 s left."),
         (14, "TailIndexMonitor: measuring, 12/18 batches, about 6 s left."),
     ]

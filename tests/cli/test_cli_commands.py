@@ -121,10 +121,9 @@ def test_the_list_is_whole_in_terminals_of_other_encodings_and_widths(encoding, 
 
 @pytest.mark.ranks
 @pytest.mark.parametrize("encoding", ["ascii", "cp1252"])
-def test_a_card_is_spelt_in_other_encodings(encoding):
+def test_a_card_is_escaped_in_other_encodings(encoding):
     text = in_a_terminal("explain", "tail_index", encoding=encoding)
-    assert "alpha" in text
-    assert "?" not in text.replace("??", ""), "every sign has a spelling"
+    assert r"\u03b1" in text
 
 
 @pytest.mark.parametrize("columns", [80, 40])

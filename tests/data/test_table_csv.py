@@ -1,4 +1,4 @@
-"""CSV files as people save them, read with and without pyarrow."""
+"""CSV files as people save them."""
 
 from __future__ import annotations
 
@@ -6,35 +6,28 @@ import csv
 import gzip
 import io
 import pickle
-import sys
-import warnings
 from contextlib import nullcontext
 from random import Random
 
 import numpy as np
-import pyarrow as pa
 import pytest
 import torch
 
 from lightning_sgd import TableDataModule
+from lightning_sgd._inputs import cells, csv_syntax
 from lightning_sgd._inputs.notation import parse, read_number
-from lightning_sgd.data.tables import cells, csv_arrow, csv_table
 from lightning_sgd.data.tables.reading import read_table
 
 
 @pytest.fixture(autouse=True)
 def small_parts(monkeypatch):
     """Make small files span several blocks, and extend beyond the inspected sample."""
-    monkeypatch.setattr(csv_arrow, "BLOCK_BYTES", 256)
-    monkeypatch.setattr(csv_table, "ROWS_PER_PART", 7)
+    monkeypatch.setattr(csv_syntax, "ROWS_PER_PART", 7)
     monkeypatch.setattr(cells, "NUM_SAMPLED", 4)
 
 
-@pytest.fixture(params=["pyarrow", "csv"])
-def save(request, tmp_path, monkeypatch):
-    if request.param == "csv":
-        monkeypatch.setitem(sys.modules, "pyarrow", None)
-
+@pytest.fixture
+def save(tmp_path):
     def save(text, name="t.csv", encoding="utf-8"):
         content = text.encode(encoding)
         (tmp_path / name).write_bytes(gzip.compress(content) if name.endswith(".gz") else content)
@@ -124,33 +117,21 @@ def test_random_tables_in_random_dialects_give_the_model_of_the_clean_table(save
         assert data._fitted().fingerprint == clean._fitted().fingerprint
 
 
-def outcome(path):
-    """Return the cells and warnings, or the error."""
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always", UserWarning)
-        try:
-            table = read_table(str(path))
-        except ValueError as error:
-            return str(error)
-    return [table.keys(name).tolist() for name in table.columns], table.fingerprint(), len(caught)
-
-
+@pytest.mark.filterwarnings("ignore::UserWarning")
 @pytest.mark.parametrize("seed", range(2))
-def test_both_parsers_agree_on_damaged_files(tmp_path, monkeypatch, seed):
-    random, path, num_errors = Random(seed), tmp_path / "t.csv", 0
+def test_a_damaged_file_is_read_or_rejected_clearly(tmp_path, seed):
+    random, path, errors = Random(seed), tmp_path / "t.csv", []
     for _ in range(60):
         text = list(in_random_dialect(random_table(random), random, has_total=False))
         for _ in range(random.randint(1, 2)):
             text.insert(random.randint(0, len(text)), random.choice('""",;\n\r 0.e-'))
         path.write_bytes("".join(text).encode())
-        with monkeypatch.context() as patch:
-            patch.setitem(sys.modules, "pyarrow", None)
-            expected = outcome(path)
-        assert outcome(path) == expected
-        if isinstance(expected, str):
-            assert expected.startswith("Expected `path`")
-            num_errors += 1
-    assert 5 < num_errors < 55
+        try:
+            read_table(str(path)).fingerprint()
+        except ValueError as error:
+            errors.append(str(error))
+    assert all(error.startswith("Expected `path`") for error in errors)
+    assert 5 < len(errors) < 55
 
 
 @pytest.mark.parametrize("seed", [14, 20])
@@ -160,22 +141,16 @@ def test_bulk_conversion_agrees_with_the_grammar(seed):
         column = [random.choice(["1000", "0.25", "0,25", "1.200", "1,200"])] * 4
         column += ["".join(random.choices(pieces, k=random.randrange(5))), "7"]
         expected = parse(column, np.arange(6))
-        for kind in (
-            cells.PackedCells.of(column),
-            csv_arrow.ArrowCells(pa.chunked_array([column])),
-        ):
-            found = kind.parsed
-            if not expected.invalid:
-                assert np.array_equal(found.by_row(), expected.values, equal_nan=True), column
-                assert found[1:3] == expected[1:3], column
-            assert bool(found.invalid) == bool(expected.invalid), column
+        found = cells.Cells.of(column).parsed
+        if not expected.invalid:
+            assert np.array_equal(found.by_row(), expected.values, equal_nan=True), column
+            assert found[1:3] == expected[1:3], column
+        assert bool(found.invalid) == bool(expected.invalid), column
 
 
-def test_pyarrow_converts_ordinary_files_in_bulk(tmp_path):
-    (tmp_path / "t.csv").write_text(lines("Title\na;b", lambda n: f'"{n},25";{n * 999 or "NA"}\n '))
-    for column in read_table(str(tmp_path / "t.csv")).columns.values():
-        assert isinstance(column, csv_arrow.ArrowCells)
-        assert column.parsed.codes is None
+def test_ordinary_files_are_converted_in_bulk(save):
+    text = lines("Title\na;b", lambda n: f'"{n},25";{n * 999 or "NA"}\n ')
+    assert [each.parsed.codes for each in read_table(save(text)).columns.values()] == [None, None]
 
 
 def test_only_spreadsheet_numbers_are_numbers():
@@ -206,9 +181,7 @@ def test_only_spreadsheet_numbers_are_numbers():
     [
         ("a;b\n950;0,5\n1.200;1", [950, 1200]),
         ("a;b\n950;0.5\n1.200;1", [950, 1.2]),
-        ("a,b\n950,1\n1.200,1", [950, 1.2]),
-        ('a,b\n950,1\n"1,200",1', [950, 1200]),
-        ("a;b\n950;1\n1,200;1", [950, 1.2]),
+        ("a,b\n9.500,1\n1.200,1", [9.5, 1.2]),
         ("a\tb\n9.500\t1\n1.200\t1", [9.5, 1.2]),
         ("a\tb\n3,5E-05\t1\n-\t1", [3.5e-5, np.nan]),
         ("a;b\n100,-;1\n€ 7,--;1\n8,– €;1\n124.646,-;1\n2,50-;1", [100, 7, 8, 124646, -2.5]),
@@ -233,6 +206,26 @@ def test_values(save, text, expected):
     np.testing.assert_array_equal(read_table(save(text)).numbers("a"), expected)
 
 
+@pytest.mark.parametrize(
+    ("text", "value"),
+    [("a,b\n950,1\n1.200,1", 1.2), ('a,b\n950,1\n"1,200",1', 1200), ("a;b\n950;1\n1,200;1", 1.2)],
+)
+def test_a_decimal_mark_that_only_the_delimiter_decides_warns(save, text, value):
+    with pytest.warns(UserWarning, match=f"'1.200' in `a` is read as {value}, .* set `decimal`"):
+        assert read_table(save(text)).numbers("a").tolist() == [950, value]
+
+
+@pytest.mark.parametrize("name", ["~/t.csv", "~t.csv"])
+def test_a_path_may_begin_with_a_tilde(save, tmp_path, monkeypatch, name):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+    save(with_notes({}), name.removeprefix("~/"))
+    data = fitted(name)
+    assert len(features(data)) == 40
+    save(lines("a,target,note", lambda n: f"{n},{n},ok", 50), name.removeprefix("~/"))
+    assert len(features(data)) == 50
+
+
 def with_notes(notes):
     return lines("a,target,note", lambda n: f"{n},{n},{notes.get(n, 'ok')}")
 
@@ -247,6 +240,11 @@ ERRORS = {
     "'Average' with other values in line 42": with_notes({}) + ",5,Average",
     "'Total' in line 42 .* other rows below": with_notes({}) + "780,780,Total\n1,148,Tax",
     "got 3 in line 2 .* `index_label=False`, start the header with ','": "a,target\n0,5,1\n1,6,2",
+    "got 3 in line 2 .* remove the trailing ','": "a,target\n5,1,\n6,2,",
+    "got 2 in line 2 .* The header ends with ','": "a,target,\n5,1\n6,2",
+    "got 3 in line 4 .* A header with other columns": "a,target\n5,1\n6,2\na,b,target\n1,2,3",
+    "`target` .* not by spaces": "a target\n5 1\n6 2",
+    "got 2 in line 2 .* not by spaces": "a target\n5,5 1\n6 2",
     r"got 3 in line 3 of t.csv\. Quote": "a,target\n5,1\n1,6,2\n7,3",
     "`a` .* '3' in line 5 .* % in all": lines("a,target", lambda n: f"{n}{'%' * (n != 3)},{n}"),
     "`a` .* '9-' in line 11": lines("a,target", lambda n: f"{n}{'-' * (n == 9)},{n}"),
@@ -268,6 +266,7 @@ WARNINGS = {
     "'Max' in line 42 .* read as data": with_notes({}) + "39,5,Max",
     "`note` has both 'ok' and 'OK'": with_notes(dict.fromkeys(range(1, 20), "OK")),
     "line 42 of t.csv is the sum": with_notes({}) + ",780,",
+    "the numbers from line 2 to there are skipped": "a,target\n5,1\n" + with_notes({}),
     "every cell is empty": with_notes({3: "ok\n,,"}),
 }
 
@@ -316,7 +315,8 @@ def test_the_decimal_mark_is_stored_for_files_of_the_same_dialect(save):
     for text in ("a;b\n1.001;1", 'a,b\n"1,001",1', "a;b\n1,001;1.0"):
         new = TableDataModule(save(text, "new.csv"))
         new.load_state_dict(trained.state_dict())
-        assert torch.equal(features(new)[0], features(trained)[1])
+        with pytest.warns(UserWarning, match="read as 1001") if '"' in text else nullcontext():
+            assert torch.equal(features(new)[0], features(trained)[1])
 
 
 def test_an_oversized_cell_is_read_and_the_global_limit_restored(save):

@@ -451,7 +451,7 @@ def test_a_history_that_does_not_fit_is_refused_before_it_is_made():
     free = "lightning_sgd.optimizers.ml_bfgs.history.free_bytes"
     with mock.patch(free, return_value=50_000):
         # (4 averages + 1 direction + 2 · 10 rows) · 1000 · 4 bytes = 100 kB
-        with pytest.raises(ValueError, match=r"Expected `history_size` .* needs 0\.0001 GB"):
+        with pytest.raises(ValueError, match=r"Expected `history_size` .* needs 100\.0 kB"):
             MLBFGS([w]).step()
         MLBFGS([w], history_size=3).step()
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import io
 import json
 import math
@@ -49,83 +48,12 @@ def page(run):
 
 # Tables of others.
 
-ENCODINGS = {
-    "BOM": codecs.BOM_UTF8 + LOG.replace("accuracy", "accuracy é").encode(),
-    "UTF-16": LOG.replace("accuracy", "accuracy é").encode("utf-16"),
-    "UTF-16, big-endian": codecs.BOM_UTF16_BE
-    + LOG.replace("accuracy", "accuracy é").encode("utf-16-be"),
-    "cp1252": LOG.replace("accuracy", "accuracy é").encode("cp1252"),
-    "semicolons": LOG.replace("accuracy", "accuracy é").replace(",", ";").encode(),
-    "line ends of Windows": LOG.replace("accuracy", "accuracy é").replace("\n", "\r\n").encode(),
-}
 
-
-@pytest.mark.parametrize("content", ENCODINGS.values(), ids=ENCODINGS)
-def test_tables_in_other_encodings(run, content):
-    (run / "metrics.csv").write_bytes(content)
-    metrics, notes = read_csv(run / "metrics.csv")
-    assert metrics == {
-        "train/loss": Series([0, 1], [2.5, 0.5]),
-        "val/accuracy é": Series([1], [0.25]),
-    }
-    assert notes == []
-
-
-TABLES = {
-    # rows: the metric x as (step, value), and what a note says
-    "step,x\n0,1\n1\n2,3,9,9\n": ([(0, 1.0), (2, 3.0)], ["longer", "shorter"]),
-    "step,x\n0,1\nstep,x\n1,2\n": ([(0, 1.0), (1, 2.0)], ["repeated 1 times"]),
-    "step,x\n0,1\nx,step\n2,1\n": ([(0, 1.0), (1, 2.0)], ["repeated 1 times"]),
-    "step,x\n0,nan\n1,inf\n2,1e308\n3,-inf\n": (
-        [(0, math.nan), (1, math.inf), (2, 1e308), (3, -math.inf)],
-        [],
-    ),
-    "step,x\nnan,1\ninf,2\n1e308,3\n": ([(0, 1.0), (1, 2.0), (2, 3.0)], ["no valid step"]),
-    "x\n1\n2\n": ([(0, 1.0), (1, 2.0)], ["no `step` column"]),
-    "step,y,x\n5,,\n5,1,\n\n0, ,2\n": ([(0, 2.0)], []),
-    '"step","x"\n"0","1"\n': ([(0, 1.0)], []),
-    "step;x\n10;0,5\n1.200;3,5E-05\n2.000;7\n": ([(10, 0.5), (1200, 3.5e-5), (2000, 7.0)], []),
-    "step;x\n1;0,5\n2;nan\n3;n/a\n4;-inf\n": ([(1, 0.5), (2, math.nan), (4, -math.inf)], []),
-    "step;x\n1;1,250\n": ([(1, 1.25)], ["could separate thousands"]),
-    'step,x\n"1,200",25%\n': ([(1200, 0.25)], []),
-    "step,phase,x\n1,warm-up,2\n2,decay,3\n": ([(1, 2.0), (2, 3.0)], ["'warm-up' in `phase`"]),
-    "step,x\n1,2\n2,#REF!\nTotal,2\n": ([(1, 2.0)], ["'#REF!' in `x`, 'Total' in `step`"]),
-    "Run 7, second try\n\nstep;x;y\n1;2;3\n2;3;4\n": ([(1, 2.0), (2, 3.0)], []),
-    "Results\nx,y\n2,3\n3,4\n": ([(0, 2.0), (1, 3.0)], ["no `step` column"]),
-    "sep=;\nstep;x\n1;2\n": ([(1, 2.0)], []),
-    "sep=^\nstep^x^a^b^c^d\n1^2^^^^\n": ([(1, 2.0)], []),
-    "step,x\n0,1\nstep,x,y\n1,2,3\n2,3,4\n": (
-        [(0, 1.0), (1, 2.0), (2, 3.0)],
-        ["longer", "repeated"],
-    ),
-}
-
-
-@pytest.mark.parametrize(("text", "expected"), TABLES.items())
-def test_unusual_tables(run, text, expected):
-    (run / "metrics.csv").write_text(text)
-    metrics, notes = read_csv(run / "metrics.csv")
-    values, words = expected
-    assert metrics["x"] == Series(*zip(*values, strict=True))
-    assert len(notes) == len(words)
-    assert all(any(word in note for note in notes) for word in words)
-    printed(run)  # whatever the numbers, the report comes
-
-
-def test_step_and_epoch_are_no_metrics_in_any_case(run):
-    (run / "metrics.csv").write_text("EPOCH,Step,Loss\n0,10,2\n")
-    assert read_csv(run / "metrics.csv") == ({"Loss": Series([10], [2.0])}, [])
-    (run / "metrics.csv").write_text("step,Step\n10,2\n")
-    assert read_csv(run / "metrics.csv") == ({"Step": Series([10], [2.0])}, [])
-
-
-def test_columns_of_the_same_name_are_numbered(run):
-    (run / "metrics.csv").write_text("step,x,x\n0,1,2\n")
-    assert {k: v.values.tolist() for k, v in read_csv(run / "metrics.csv")[0].items()} == {
-        "x": [1.0],
-        "x (2)": [2.0],
-    }
-    assert any("were numbered" in line for line in printed(run))
+@pytest.mark.parametrize("values", ["nan inf 1e308 -inf", "1e308 -1e308"])
+def test_the_report_takes_any_numbers(run, values):
+    rows = "".join(f"{step},{value}\n" for step, value in enumerate(values.split()))
+    (run / "metrics.csv").write_text(f"step,x\n{rows}")
+    assert f"{float(values.split()[-1]):g}" in page(run)
 
 
 def test_step_0_is_shown_as_step_0(run):
@@ -374,7 +302,7 @@ def test_a_folder_that_cannot_be_written_is_one_sentence(run):
 @pytest.mark.parametrize("content", [b"\x00\x01\x02", b"step,x\n0,\x81\x8d\n", b"\xff\xfeabc"])
 def test_a_table_that_is_no_text_is_one_sentence(run, content):
     (run / "metrics.csv").write_bytes(content)
-    with pytest.raises(ReportError, match="is not UTF-8, UTF-16 or cp1252 text") as caught:
+    with pytest.raises(ReportError, match="UTF-8") as caught:
         report(run)
     assert "\n" not in str(caught.value)
 
@@ -432,62 +360,29 @@ def test_event_files_that_are_cut_are_one_sentence(tmp_path):
         report(tmp_path)
 
 
-def test_a_run_of_mlflow(tmp_path):
-    # As MLflow's file store writes it: time stamp, value, step.
-    run = tmp_path / "mlruns" / "0" / "0123456789abcdef"
-    (run / "metrics" / "val").mkdir(parents=True)
-    (run / "params").mkdir()
-    (run / "meta.yaml").write_text("run_id: 0123456789abcdef\n")
-    (run / "metrics" / "val" / "loss").write_text("1700 2.5 0\n1701 nan 1\n1702 1.5 2\nbroken\n")
-    (run / "params" / "lr").write_text("0.1")
-    assert find_runs(tmp_path / "mlruns") == [run]
-    log = read_run(run)
-    assert log.metrics == {"val/loss": Series([0, 1, 2], [2.5, math.nan, 1.5])}
-    lines = printed(tmp_path / "mlruns")
-    assert any("MLflow file store" in line for line in lines)
-    assert any("skipped 1 lines without a valid value" in line for line in lines)
-    assert "lr: &#39;0.1&#39;" in (run / "report.html").read_text()
-
-
-def test_steps_of_mlflow_that_are_too_large_are_left_out(tmp_path):
-    (tmp_path / "metrics").mkdir()
-    (tmp_path / "meta.yaml").write_text("")
-    lines = [
-        "1700 2.5 0",
-        "1 7.5 99999999999999999999",
-        "1 7.5 -99999999999999999999",
-        f"1 7 {'9' * 5000}",
-    ]
-    (tmp_path / "metrics" / "loss").write_text("\n".join([*lines, f"1 {'9' * 400} 1"]))
-    assert read_run(tmp_path).metrics == {"loss": Series([0, 1], [2.5, math.inf])}
-    assert any(
-        "skipped 3 lines without a valid value and step" in line for line in printed(tmp_path)
-    )
-
-
 @pytest.mark.parametrize("step", ["1e30", "-1e30", "9" * 400, "NaN", "1e999", '"x"', "null"])
 def test_a_step_of_weights_and_biases_that_is_not_valid(tmp_path, step):
     (tmp_path / "files").mkdir()
     (tmp_path / "run-abc.wandb").write_bytes(b"")
-    text = f'{{"_step": {step}, "val/loss": 0.5, "big": {"9" * 400}, "low": -{"9" * 400}}}'
-    (tmp_path / "files" / "wandb-summary.json").write_text(text)
-    assert read_run(tmp_path).metrics == {
-        "big": Series([0], [math.inf]),
-        "low": Series([0], [-math.inf]),
-        "val/loss": Series([0], [0.5]),
-    }
-    assert any("the stored step is invalid: using 0" in line for line in printed(tmp_path))
+    (tmp_path / "files" / "wandb-summary.json").write_text(f'{{"_step": {step}, "val/loss": 0.5}}')
+    with pytest.raises(ReportError, match="has no metrics that can be read"):
+        read_run(tmp_path)
 
 
-def test_a_run_of_weights_and_biases(tmp_path):
+def test_a_run_of_weights_and_biases(tmp_path, wandb):
     run = tmp_path / "wandb" / "offline-run-20260102_030405-abc"
     (run / "files").mkdir(parents=True)
     (run / "run-abc.wandb").write_bytes(b":W&B binary")
-    with pytest.raises(ReportError, match="pass both CSVLogger and WandbLogger"):
+    with pytest.raises(ReportError, match=r"run-abc\.wandb has an unknown format"):
         report(tmp_path)
     summary = {"val/loss": 0.5, "_step": 9, "trainer/global_step": 7, "name": "x", "bad": "NaN"}
+    summary["big"] = 10**400
     (run / "files" / "wandb-summary.json").write_text(json.dumps(summary))
     log = read_run(run)
-    assert log.metrics == {"bad": Series([7], [math.nan]), "val/loss": Series([7], [0.5])}
-    assert any("only the last values of this" in line for line in printed(Path(tmp_path)))
+    assert log.metrics == {
+        "bad": Series([7], [math.nan]),
+        "big": Series([7], [math.inf]),
+        "val/loss": Series([7], [0.5]),
+    }
+    assert any("only the last values are shown" in line for line in printed(Path(tmp_path)))
     assert len(log.notes) == 1

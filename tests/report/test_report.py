@@ -202,13 +202,13 @@ def test_the_folder_itself_goes_before_what_is_below_it(run):
     ("content", "message"),
     [
         (None, r"no metrics\.csv in or below '.*': train with Lightning's CSVLogger"),
-        ("", r"'.*metrics\.csv' contains no metrics"),
-        ("sep=;\n", r"'.*metrics\.csv' contains no metrics"),
+        ("", r"got an empty metrics\.csv"),
+        ("sep=;\n", r"got an empty metrics\.csv"),
         ("epoch,step,train/loss\n", r"'.*metrics\.csv' contains no metrics"),
         ("epoch,step,train/loss\n0,0,\n", r"'.*metrics\.csv' contains no metrics"),
         (
             "epoch,step,train/loss\n0,0,low\n",
-            r"'.*metrics\.csv' contains no metrics: non-numeric .* 'low' in `train/loss`",
+            r"'.*metrics\.csv' contains no metrics\. Note that non-numeric .* 'low' in `train/loss`",
         ),
     ],
 )

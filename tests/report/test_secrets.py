@@ -10,7 +10,6 @@ from rich.console import Console
 
 from lightning_sgd._system.masking import mask_settings
 from lightning_sgd.report import compare, report
-from lightning_sgd.report.sources import read_run
 
 SECRETS = [
     *({name: "hunter2"} for name in ("password", "db_pass", "PGPASSWORD", "client_secret", "auth")),
@@ -81,10 +80,3 @@ def test_neither_the_page_nor_the_terminal_shows_a_secret(tmp_path):
     for shown in (console.file.getvalue(), (tmp_path / "a" / "report.html").read_text()):
         assert "hunter2" not in shown
         assert "hf_token=***, max_tokens=77" in shown
-
-
-def test_the_parameters_of_mlflow_are_masked(tmp_path):
-    for name, text in {"meta.yaml": "", "metrics/loss": "0 1 0", "params/token": "hunter2"}.items():
-        (tmp_path / name).parent.mkdir(exist_ok=True)
-        (tmp_path / name).write_text(text)
-    assert read_run(tmp_path).config_text == "token: '***'\n"

@@ -6,14 +6,17 @@ import json
 import math
 import random
 import struct
+import sys
 import zlib
 
 import pytest
 
-from lightning_sgd.report import report
+from lightning_sgd.report import ReportError, report
 from lightning_sgd.report.series import Series
 from lightning_sgd.report.sources import find_runs, read_run
 from lightning_sgd.report.wandb_log import read_history
+
+pytestmark = pytest.mark.usefixtures("wandb")
 
 BLOCK = 32768
 
@@ -76,6 +79,27 @@ def test_numbers_are_read_across_blocks_and_nothing_else_is(tmp_path):
         "worse": Series([5], [math.inf]),
     }
     assert read_history(file) == (metrics, [])
+
+
+@pytest.mark.parametrize("key", ["trainer/global_step", "global_step", "step", "_step"])
+def test_each_spelling_of_the_step(tmp_path, key):
+    (file := tmp_path / "run-a.wandb").write_bytes(log_of([history({"_step": 0, key: 7, "x": 2})]))
+    metrics, notes = read_history(file)
+    assert metrics == {"x": Series([7], [2])}
+    assert any("has no step of the Trainer" in note for note in notes) == (key == "_step")
+
+
+def test_a_record_that_is_no_protocol_buffer_ends_the_log(tmp_path):
+    (file := tmp_path / "run-a.wandb").write_bytes(log_of([*losses(1), b"\xff", *losses(2)]))
+    note = "run-a.wandb is damaged: any later values are missing"
+    assert read_history(file) == ({"loss": Series([0], [0])}, [note])
+
+
+def test_without_wandb(tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "wandb.proto.wandb_internal_pb2", None)
+    (tmp_path / "run-a.wandb").write_bytes(log_of(losses(3)))
+    with pytest.raises(ReportError, match="`pip install wandb` to read it"):
+        report(tmp_path)
 
 
 def test_a_damaged_log_gives_its_first_values_and_a_note(tmp_path):

@@ -17,6 +17,7 @@ from lightning.pytorch import LightningModule
 from lightning.pytorch.callbacks import ModelCheckpoint, WeightAveraging
 from lightning.pytorch.strategies import DDPStrategy
 from omegaconf import OmegaConf
+from rich.filesize import decimal
 from support.once import once
 from support.processes import run_ranks
 from support.sharding import torchrun
@@ -453,7 +454,7 @@ class TestOnFourRanks:
         # A ring of the dense layer, 100 rows with an index to each peer, and a broadcast.
         sent = 10 * (1.5 * 4 * 256**2 + 3 * 100 * 1024 + 0.75 * 400_000)
         assert ranks[0]["sparse"]["ddp"] == sent
-        assert f"({sent / 1e6:.3g} MB with" in ranks[0]["sparse"]["end"]
+        assert f"({decimal(round(sent))} with" in ranks[0]["sparse"]["end"]
 
     def test_a_period_beyond_the_study_warns(self, ranks):
         said = [[x for x in ranks[0][period]["said"] if "is long" in x] for period in (8, 9)]

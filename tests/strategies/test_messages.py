@@ -5,13 +5,13 @@ from __future__ import annotations
 import csv
 import fnmatch
 import json
-import re
 from datetime import timedelta
 from functools import partial
 
 import pytest
 import torch
 from lightning.pytorch.loggers import CSVLogger
+from rich.filesize import decimal
 from support.checkpoint_training import fit
 from support.strategy_training import FORK, Run, flat, sgd
 from support.training import Regression, TwoOptimizers, batches, trainer
@@ -51,7 +51,7 @@ def test_the_start_message_of_the_byzantine_strategy(tmp_path):
     strategy = lightning_sgd.ByzantineStrategy(SpectralFilter(0), **FORK)
     start, _, _ = run_with_csv(tmp_path, strategy, ranks=3, log_every_n_steps=1)
     assert start == (
-        f"3 ranks, {4 * num_weights / 1e3:.3g} kB of gradients each, combined by SpectralFilter(num_byzantine=0); "
+        f"3 ranks, {decimal(4 * num_weights)} of gradients each, combined by SpectralFilter(num_byzantine=0); "
         "logs comm/* (CSVLogger)."
     )
 
@@ -153,9 +153,8 @@ def test_a_resumed_training_compares_the_bytes_of_this_run(tmp_path):
     end = said["LocalSGDStrategy"]["end"]
     assert end.startswith("7 steps, 2 of them in this run at ")
     # On two ranks an all-reduce sends each rank's gradient once.
-    megabytes = float(re.search(r"\((.*) MB with DDP", end).group(1))
     step = 4 * flat(run.module).numel() + sum(x.nbytes for x in run.module.buffers()) / 2
-    assert megabytes == pytest.approx(2 * step / 1e6, rel=0.01)
+    assert f"({decimal(round(2 * step))} with DDP" in end
 
 
 @pytest.mark.ranks

@@ -19,6 +19,8 @@ from lightning_sgd import LpAttack, SignFlip
 from support.waiting import HANG_TIMEOUT
 
 NUMBER = r"([-+\d.e]+)"
+SIZE = r"([\d.]+ (?:bytes|kB|MB))"
+UNITS = {"": 1, "bytes": 1, "kB": 1e3, "MB": 1e6}
 NOTHING_TO_SAY = re.compile(
     r"too few|[Nn]o (?!collapse|weight matrix|verdict|hidden|gap)|nothing|before the first"
 )
@@ -62,7 +64,7 @@ def _sent(log):
     num_bytes, num_messages = (log.total(f"comm/{name}_per_step") for name in ("bytes", "messages"))
     return [
         log.num_steps,
-        (1e-6 * num_bytes, 1e-6 * num_bytes + 3e-3),
+        (num_bytes, num_bytes + 3000),
         (num_messages, num_messages + 5),
     ]
 
@@ -95,9 +97,7 @@ NOISE = "critical_batch_size/"
 ALIGNMENT = "teacher_alignment/"
 SPAN = "input_span/"
 SIGN = "stochastic_sign/"
-EXCHANGE = [
-    (rf"^{NUMBER} steps at [^;]+ waiting; {NUMBER} MB sent .* that in {NUMBER} messages", _sent)
-]
+EXCHANGE = [(rf"^{NUMBER} steps at [^;]+ waiting; {SIZE} sent .* that in {NUMBER} messages", _sent)]
 DELAYS = "hogwild/delay_mean", "hogwild/delay_max"  # the same in every step in lockstep
 CLAIMS: dict[str, list[Claim]] = {
     "RankMonitor": [
@@ -250,8 +250,13 @@ def check_sentence(name, said, log):
         found += 1
         for text, value in zip(match.groups(), expected(log), strict=True):
             low, high = value if isinstance(value, tuple) else (value, value)
-            slack = half_a_unit(text)
-            assert low - slack <= float(text) <= high + slack, (pattern, value, said)
+            digits, _, unit = text.partition(" ")
+            slack = half_a_unit(digits) * UNITS[unit]
+            assert low - slack <= float(digits) * UNITS[unit] <= high + slack, (
+                pattern,
+                value,
+                said,
+            )
     assert found or NOTHING_TO_SAY.search(said), said
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import hashlib
 import re
 import reprlib
@@ -16,6 +15,9 @@ from typing import Any, NamedTuple, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
+from lightning_sgd._inputs.cells import Cells
+from lightning_sgd._inputs.csv_syntax import PANDAS_INDEX, SINGLE_COLUMN
+from lightning_sgd._inputs.decimal_marks import Choice, choose_mark, describe_doubt, shown_marks
 from lightning_sgd._inputs.notation import (
     MISSING,
     Codes,
@@ -25,8 +27,8 @@ from lightning_sgd._inputs.notation import (
     is_number,
     number_text,
 )
-from lightning_sgd._inputs.validation import Words, expect
-from lightning_sgd.data.tables.cells import Cells
+from lightning_sgd._inputs.spelling import suggestion
+from lightning_sgd._inputs.validation import Words, expect, warn_at_user_line
 
 Texts: TypeAlias = NDArray[np.object_]
 
@@ -37,7 +39,6 @@ MAX_INVALID_SPELLINGS = 5
 """Text among numbers is an error, not a category, if it is this rare or has this few spellings."""
 FAILED_NUMBER = re.compile(r"[+-]?inf(inity)?|#[A-Z/0]+[!?]|##+", re.IGNORECASE)
 """Matches what a failed calculation leaves among numbers, such as #DIV/0!."""
-PANDAS_INDEX = re.compile(r"Unnamed: 0(\.\d+)*|__index_level_\d+__")
 
 
 class Labels(NamedTuple):
@@ -154,6 +155,10 @@ class Table:
         """Return whether a column holds row labels, which give away the target of a sorted table."""
         return name in self.index or PANDAS_INDEX.fullmatch(name) is not None
 
+    def is_unsplit(self) -> bool:
+        """Return whether this is a text file in which no delimiter was found."""
+        return self.delimiter is not None and len(self.columns) == 1
+
     def is_numeric(self, name: str) -> bool:
         """Return whether every cell is an unambiguous number or missing."""
         column = self._column(name)
@@ -192,26 +197,7 @@ class Table:
 
     def decimal_of(self, name: str) -> DecimalMark | None:
         """Return a numeric column's decimal mark from the strongest evidence, or ``None`` without any."""
-        column = self._column(name)
-        if self.decimal is not None or not isinstance(column, Cells):
-            return self.decimal
-        parsed = column.parsed
-        if parsed.decimal is not None and not parsed.is_ambiguous:
-            return parsed.decimal
-        if self.delimiter is None:
-            return self.fitted_decimals.get(name, ".")
-        shown, fitted = self._shown_decimals, self.fitted_decimals
-        if name in fitted and all(fitted.get(other, mark) == mark for other, mark in shown.items()):
-            return fitted[name]
-        if len(marks := set(shown.values())) == 1:
-            return marks.pop()
-        if self.delimiter == ",":
-            return "."
-        if self.delimiter == ";":
-            return "," if parsed.decimal == "," else None
-        # Between tabs, 1.200 beside 950 is ambiguous, but a fixed format of three decimals is not.
-        is_fixed = all("." in cell for cell in column.sample if is_number(cell))
-        return "." if parsed.decimal == "." and is_fixed else None
+        return self._choose_mark(name).mark
 
     def expect_complete(self, name: str, values: Numbers | Labels) -> None:
         """Raise if a column has a missing value."""
@@ -258,10 +244,10 @@ class Table:
         """Raise for an unknown column name, suggesting the closest match."""
         if name in self.columns:
             return
-        folded = {column.casefold(): column for column in self.columns}
-        near = difflib.get_close_matches(name.casefold(), folded, n=1)
         known = ", ".join(list(self.columns)[:20]) + (", …" if len(self.columns) > 20 else "")
-        remedy = f"Did you mean {folded[near[0]]!r}?" if near else f"Available columns: {known}."
+        remedy = suggestion(name, self.columns) or f"Available columns: {known}."
+        if self.is_unsplit():
+            remedy = f"{remedy} {SINGLE_COLUMN}"
         expected, got = f"a column of {self.origin}", name
         if argument == "path":
             expected, got = f"a table with the column {name!r}", Words(f"{self.origin} without it")
@@ -270,16 +256,23 @@ class Table:
     @cached_property
     def _shown_decimals(self) -> dict[str, DecimalMark]:
         """The decimal marks of the numeric columns that leave no doubt about theirs."""
-        readings = {
-            name: column.parsed
-            for name, column in self.columns.items()
-            if isinstance(column, Cells) and not column.sample_has_words
-        }
-        return {
-            name: parsed.decimal
-            for name, parsed in readings.items()
-            if parsed.decimal is not None and not parsed.is_ambiguous and not parsed.invalid
-        }
+        texts = {name: each for name, each in self.columns.items() if isinstance(each, Cells)}
+        return shown_marks(texts)
+
+    def _choose_mark(self, name: str) -> Choice:
+        column = self._column(name)
+        if self.decimal is not None or not isinstance(column, Cells):
+            return Choice(self.decimal)
+        parsed = column.parsed
+        if parsed.decimal is not None and not parsed.is_ambiguous:
+            return Choice(parsed.decimal)
+        fitted = self.fitted_decimals
+        if self.delimiter is None:
+            return Choice(fitted.get(name, "."))
+        shown = self._shown_decimals
+        if name in fitted and all(fitted.get(other, mark) == mark for other, mark in shown.items()):
+            return Choice(fitted[name])
+        return choose_mark(column, shown.values(), self.delimiter)
 
     def _column(self, name: str) -> NDArray[Any] | Cells:
         if self.is_sparse and name not in self.columns and re.fullmatch(r"x\d+", name):
@@ -301,9 +294,15 @@ class Table:
         if not isinstance(column, Cells):
             return Parsed(column.astype(np.float64, copy=False))
         parsed = column.parsed
-        if parsed.decimal is None or (decimal := self.decimal_of(name)) is None:
+        if parsed.decimal is None:
             return parsed
-        return column.parsed_with(decimal)
+        mark, is_doubtful = self._choose_mark(name)
+        if mark is None:
+            return parsed
+        if is_doubtful and not parsed.invalid:
+            doubt = describe_doubt(name, column, mark)
+            warn_at_user_line(f"In {self.origin}, {doubt}: set `decimal` to '.' or ','.")
+        return column.parsed_with(mark)
 
     def _normalize(self, name: str, column: Cells) -> list[str | None]:
         """Return the label of each distinct cell."""

@@ -3,35 +3,36 @@
 from __future__ import annotations
 
 from functools import partial
-from importlib.util import find_spec
 from itertools import islice
 from typing import TYPE_CHECKING
 
 import numpy as np
 
-from lightning_sgd._inputs.csv_syntax import CsvFile, Layout
+from lightning_sgd._inputs.cells import Cells, CellWriter
+from lightning_sgd._inputs.csv_syntax import CsvFile, Layout, transposed
+from lightning_sgd._inputs.summaries import count_data_rows
 from lightning_sgd._inputs.validation import warn_at_user_line
-from lightning_sgd.data.tables.cells import Cells, PackedCells
 from lightning_sgd.data.tables.columns import Table, expect_unique
-from lightning_sgd.data.tables.summaries import count_data_rows
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from numpy.typing import NDArray
 
-ROWS_PER_PART = 512
-
 
 def read_csv(path: Path) -> Table:
     """Read a delimited text file."""
-    file = CsvFile(path)
+    file = CsvFile.read(path)
     layout = file.layout()
     found = split_columns(file, layout)
+    if skipped := file.numbers_above(layout):
+        warn_at_user_line(
+            f"The header of {path.name} is in line {layout.header_end}, so the numbers from line {skipped[0]} to "
+            "there are skipped. Give each table a file of its own."
+        )
     del file  # as large as the columns
-    names = [name or (f"Unnamed: {n}" if n else "") for n, name in enumerate(layout.names)]
+    names = layout.column_names()
     expect_unique(names)
-    index = names[: next(n for n, name in enumerate(layout.names) if name)]
     columns = {
         name: cells
         for name, given, cells in zip(names, layout.names, found, strict=True)
@@ -41,6 +42,7 @@ def read_csv(path: Path) -> Table:
     kept = _filled_rows(list(columns.values()), path.name)
     _keep(columns, kept)
     locate = partial(line_of, path, layout, kept)
+    index = layout.index_names()
     table = Table(path.name, columns, index=index, delimiter=layout.delimiter, locate=locate)
     num_data_rows = count_data_rows(list(columns.values()), table.place)
     _keep(columns, np.arange(len(table)) < num_data_rows)
@@ -48,24 +50,19 @@ def read_csv(path: Path) -> Table:
 
 
 def split_columns(file: CsvFile, layout: Layout) -> list[Cells]:
-    """Split the rows below the header into columns, with pyarrow if it is installed."""
-    if find_spec("pyarrow") is not None:
-        from lightning_sgd.data.tables.csv_arrow import read_columns
-
-        if (columns := read_columns(file, layout)) is not None:
-            return columns
-    rows = (row for _, row in file.rows(layout))
-    parts = [[PackedCells.of([])] for _ in layout.names]
-    while some := list(islice(rows, ROWS_PER_PART)):
-        for column, cells in zip(parts, zip(*some, strict=True), strict=True):
-            column.append(PackedCells.of(cells))
-    return [PackedCells.concatenate(parts.pop(0)) for _ in layout.names]
+    """Split the rows below the header into columns."""
+    writers = [CellWriter() for _ in layout.names]
+    for part in transposed(row for _, row in file.rows(layout)):
+        for writer, cells in zip(writers, part, strict=True):
+            writer.extend(cells)
+    # Popped, so that only one column at a time exists twice.
+    return [writers.pop(0).pack() for _ in layout.names]
 
 
 def line_of(path: Path, layout: Layout, kept: NDArray[np.bool_] | None, row: int) -> str:
     """Name the line of a row. Only messages need it, so the file is read again."""
     position = row if kept is None else int(np.flatnonzero(kept)[row])
-    lines = (f"line {number}" for number, _ in CsvFile(path).rows(layout))
+    lines = (f"line {number}" for number, _ in CsvFile.read(path).rows(layout))
     return next(islice(lines, position, None), f"row {row}")
 
 

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from lightning_sgd._inputs.cells import Cells
 from lightning_sgd._inputs.validation import Words, expect
-from lightning_sgd.data.tables.cells import Cells, PackedCells
 from lightning_sgd.data.tables.columns import Table, expect_unique
 
 if TYPE_CHECKING:
@@ -126,7 +126,7 @@ def _as_column(array: NDArray[Any]) -> NDArray[Any] | Cells:
         return np.asarray(array / np.timedelta64(1, "s"))
     if array.dtype.kind == "M":
         array = array.astype("datetime64[us]")  # nanoseconds would become integers
-    return PackedCells.of([as_text(value) for value in array.tolist()])
+    return Cells.of([as_text(value) for value in array.tolist()])
 
 
 def as_text(value: object) -> str:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import Any, Literal, TypeAlias
 
 import numpy as np
@@ -26,6 +25,7 @@ from lightning_sgd._inputs.validation import (
 from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.instances import Instance
 from lightning_sgd._run.run import Run
+from lightning_sgd._system.files import expand_home
 from lightning_sgd.data._resumable_module import ResumableDataModule
 from lightning_sgd.data.resumable import ResumableDataLoader
 from lightning_sgd.data.tables.batches import Batch, TableGroups, TableRows, as_it_is
@@ -258,8 +258,8 @@ class TableDataModule(ResumableDataModule):
         """Read the table, unless it is cached and unchanged."""
         rules = VERSION if self._coding is None else self._coding.version
         version: tuple[object, ...] = (rules, self.decimal)
-        if isinstance(self.path, str) and Path(self.path).is_file():
-            status = Path(self.path).stat()
+        if isinstance(self.path, str) and expand_home(self.path).is_file():
+            status = expand_home(self.path).stat()
             version += (status.st_mtime_ns, status.st_size)
         # Sources are compared by identity: `==` would compare their cells.
         if self._table is None or self.path is not self._source or version != self._version:

@@ -8,9 +8,10 @@ from zipfile import BadZipFile
 
 import numpy as np
 
+from lightning_sgd._inputs.cells import Cells
 from lightning_sgd._inputs.validation import Words, expect
+from lightning_sgd._system.files import expand_home
 from lightning_sgd.data.tables import svmlight, version1
-from lightning_sgd.data.tables.cells import PackedCells
 from lightning_sgd.data.tables.columns import Table
 from lightning_sgd.data.tables.csv_table import read_csv
 from lightning_sgd.data.tables.frames import from_memory
@@ -35,7 +36,8 @@ def read_table(source: Any, version: int = VERSION) -> Table:
         return _check(from_typed("the table", source))
     if source.startswith(SKLEARN):
         return _check(_from_sklearn(source))
-    path, suffix = Path(source), _suffix(source)
+    path = expand_home(source)
+    suffix = _suffix(source)
     expect(
         suffix in SUFFIXES,
         "path",
@@ -120,5 +122,5 @@ def _from_sklearn(source: str) -> Table:
     if names is None:
         return Table(source, {**columns, "target": found.target})
     # As text, so that predictions are "setosa" and not 0, and so that it is clear that these are classes.
-    target = PackedCells.of([str(names[index]) for index in found.target])
+    target = Cells.of([str(names[index]) for index in found.target])
     return Table(source, {**columns, "target": target}, categorical=["target"])

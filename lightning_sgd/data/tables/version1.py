@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from lightning_sgd._inputs.cells import Cells
 from lightning_sgd._inputs.csv_syntax import CsvFile
 from lightning_sgd._inputs.notation import Numbers, Parsed, number_text
 from lightning_sgd.data.tables import frames
-from lightning_sgd.data.tables.cells import Cells, PackedCells
 from lightning_sgd.data.tables.columns import Table, expect_unique
 from lightning_sgd.data.tables.csv_table import line_of, split_columns
 
@@ -29,7 +29,7 @@ THOUSANDS = re.compile(r"\s*[+-]?\d{1,3}(\.\d{3})+\s*")
 
 def read_csv(path: Path) -> Table:
     """Read a file whose first line is the header, keeping every row and column."""
-    file = CsvFile(path)
+    file = CsvFile.read(path)
     head = file.head(max(",;\t|", key=next(file.lines()).count), is_padded=False)
     layout = head[0] if head else file.layout()  # which rejects an empty file
     expect_unique(layout.names)
@@ -44,7 +44,7 @@ def from_memory(origin: str, source: Any) -> Table:
     columns: dict[str, Any] = {name: frames.as_array(values) for name, values in given.items()}
     for name, array in columns.items():
         if array.dtype.kind not in "iuf":
-            columns[name] = PackedCells.of([str(value) for value in array.tolist()])
+            columns[name] = Cells.of([str(value) for value in array.tolist()])
     originals = {name: frames.as_exact_array(values) for name, values in given.items()}
     return Version1Table(origin, columns, originals)
 

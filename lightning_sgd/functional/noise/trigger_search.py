@@ -22,7 +22,6 @@ from lightning_sgd._inputs.validation import (
     is_finite_at_least,
     warn_outside_intended_use,
 )
-from lightning_sgd._system.progress import progress_bar
 from lightning_sgd._tensors.model_calls import ModelCall
 from lightning_sgd.functional.evaluation_mode import evaluating
 from lightning_sgd.functional.noise._standard_logits import (
@@ -288,18 +287,21 @@ class _Search:
         self, title: str, classes: Tensor, num_inputs: int, num_steps: int
     ) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
         """Yield the objectives, masks and patterns of a few classes at a time."""
+        from tqdm.auto import tqdm  # warns in a notebook without widgets
+
         rows = self.rows[:num_inputs]
         groups = self._groups(classes, rows)
-        with progress_bar(title, len(groups) * num_steps, self.progress) as advance:
+        disable = None if self.progress else True  # None hides the bar in a file or a pipe
+        with tqdm(desc=title, total=len(groups) * num_steps, disable=disable, leave=False) as bar:
             for group in groups:
-                yield self._optimize(group, rows, num_steps, advance)
+                yield self._optimize(group, rows, num_steps, bar.update)
 
     def _groups(self, classes: Tensor, rows: Tensor) -> Sequence[Tensor]:
         return torch.split(classes, max(1, MAX_PASS // self.inputs[rows].numel()))
 
     @torch.enable_grad()
     def _optimize(
-        self, classes: Tensor, rows: Tensor, num_steps: int, advance: Callable[[], None]
+        self, classes: Tensor, rows: Tensor, num_steps: int, advance: Callable[[], object]
     ) -> tuple[Tensor, Tensor, Tensor]:
         inputs = self.inputs[rows].float()
         masks = inputs.new_full((len(classes), *self.mask_shape), INITIAL_MASK, requires_grad=True)

@@ -198,7 +198,7 @@ def biased_sgd_step_bound(
         return step.bound(excess, bound, "closed_form")
     # Over the logarithm, because the best s − 1 may lie anywhere between 1e-9 and 1e9. Without an error s is 1.
     if step.added > 0:
-        excess = math.exp(golden(lambda x: step.value(math.exp(x)), *step.bracket(excess)))
+        excess = math.exp(minimize(lambda x: step.value(math.exp(x)), *step.bracket(excess)))
     return step.bound(excess, step.value(excess), "searched")
 
 
@@ -295,26 +295,19 @@ def expect_problem(problem: object) -> None:
     expect(fits, "problem", "a BiasedSGDProblem", problem, "Pass BiasedSGDProblem(m=…, L=…, G2=…).")
 
 
-def golden(function: Callable[[float], float], low: float, high: float) -> float:
-    """Find where a function with a single minimum is lowest, by golden-section search.
+def minimize(function: Callable[[float], float], low: float, high: float) -> float:
+    """Find where a function with a single minimum is lowest.
 
     Example:
-        >>> round(golden(lambda x: (x - 0.3) ** 2, 0.0, 1.0), 6)
+        >>> round(minimize(lambda x: (x - 0.3) ** 2, 0.0, 1.0), 6)
         0.3
     """
-    share = (math.sqrt(5) - 1) / 2
-    x, y = high - share * (high - low), low + share * (high - low)
-    at_x, at_y = function(x), function(y)
-    while high - low > 1e-8 * max(abs(low), abs(high)):  # a valley is flat to twice as many digits
-        if at_x <= at_y:
-            high, y, at_y = y, x, at_x
-            x = high - share * (high - low)
-            at_x = function(x)
-        else:
-            low, x, at_x = x, y, at_y
-            y = low + share * (high - low)
-            at_y = function(y)
-    return (low + high) / 2
+    from scipy.optimize import minimize_scalar
+
+    # SciPy's default is absolute, and too coarse for small steps.
+    options = {"xatol": 1e-12 * max(abs(low), abs(high))}
+    found = minimize_scalar(function, bounds=sorted([low, high]), options=options).x
+    return min(float(found), low, high, key=function)  # the search never tries the bounds
 
 
 def check_error(U: float, delta: float, c: float) -> None:

@@ -25,7 +25,7 @@ from lightning_sgd.functional.step_size.biased_sgd import (
     Step,
     biased_sgd_step_bound,
     check_error,
-    golden,
+    minimize,
 )
 
 LARGEST = 1e150
@@ -126,7 +126,7 @@ def optimal_step(problem: BiasedSGDProblem, U: float, delta: float = 0.0, c: flo
         return biased_sgd_step_bound(problem, alpha, U, delta, c).U_next
 
     # M21 > 0 here: for M21 = 0 the weight ν is never negative and the closed form holds. Beyond 1/M21 no s makes ν ≥ 0.
-    found = golden(bound, 0.0, 1 / problem.m21)
+    found = minimize(bound, 0.0, 1 / problem.m21)
     # A gain in the last digits is rounding, not progress.
     return found if bound(found) < U * (1 - 1e-12) else 0.0
 

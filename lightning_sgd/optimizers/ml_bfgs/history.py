@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
+from rich.filesize import decimal
 from torch import Tensor
 
 from lightning_sgd._inputs.validation import expect
@@ -186,7 +187,7 @@ def _expect_room(
     expect(
         free is None or needed <= free,
         "history_size",
-        f"small enough for the {(free or 0) / 1e9:.3g} GB that are free on {device}",
-        f"{num_pairs}, which needs {needed / 1e9:.3g} GB",
+        f"small enough for the {decimal(free or 0)} that are free on {device}",
+        f"{num_pairs}, which needs {decimal(needed)}",
         "Use a smaller `history_size`, `history_dtype='bfloat16'`, or sharded parameters.",
     )

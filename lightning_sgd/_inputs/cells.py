@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from abc import ABC, abstractmethod
+from array import array
 from collections.abc import Sequence
 from functools import cached_property
 from itertools import compress, pairwise
@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from lightning_sgd._inputs.notation import (
+    MISSING_NUMBER,
     PLAIN_AMBIGUOUS,
     Codes,
     DecimalMark,
@@ -27,20 +28,35 @@ NUM_SAMPLED = 200
 """The number of leading cells that are inspected before a whole column is."""
 
 
-class Cells(ABC):
-    """A column of strings. Subclasses store it compactly and convert plain numbers in bulk."""
+class Cells:
+    """A column of strings. They are stored as one, which saves the 57 bytes that a list spends on each.
 
-    @abstractmethod
+    Args:
+        text: The concatenated cells.
+        lengths: The length of each.
+    """
+
+    def __init__(self, text: str, lengths: Codes) -> None:
+        self.text = text
+        self.offsets = np.pad(lengths, (1, 0)).cumsum(dtype=np.min_scalar_type(len(text)))
+
+    @classmethod
+    def of(cls, cells: Sequence[str]) -> Cells:
+        """Pack a sequence of strings."""
+        return cls("".join(cells), np.fromiter(map(len, cells), np.int64, len(cells)))
+
     def __len__(self) -> int:
-        """Return the number of rows."""
+        return len(self.offsets) - 1
 
-    @abstractmethod
     def slice(self, start: int, stop: int) -> list[str]:
         """Return the cells of a range of rows."""
+        text = self.text
+        offsets = self.offsets[start : stop + 1].tolist()
+        return [text[first:last] for first, last in pairwise(offsets)]
 
-    @abstractmethod
     def take(self, rows: NDArray[np.bool_]) -> Cells:
         """Return the cells that a mask selects."""
+        return self.of(list(compress(self.slice(0, len(self)), rows)))
 
     def count(self, cell: str) -> int:
         """Count the occurrences of a cell."""
@@ -64,8 +80,9 @@ class Cells(ABC):
     @cached_property
     def factorized(self) -> tuple[list[str], Codes]:
         """The distinct cells in order of appearance, and each row's index among them."""
-        distinct, codes = self._factorize()
-        return distinct, codes.astype(np.min_scalar_type(len(distinct)))
+        indices: dict[str, int] = {}
+        codes = [indices.setdefault(cell, len(indices)) for cell in self.slice(0, len(self))]
+        return list(indices), np.array(codes, dtype=np.min_scalar_type(len(indices)))
 
     @cached_property
     def parsed(self) -> Parsed:
@@ -88,62 +105,40 @@ class Cells(ABC):
     def _parsed_with_other_mark(self) -> Parsed:
         return parse(*self.factorized, "," if self.parsed.decimal == "." else ".")
 
-    def _factorize(self) -> tuple[list[str], Codes]:
-        indices: dict[str, int] = {}
-        codes = [indices.setdefault(cell, len(indices)) for cell in self.slice(0, len(self))]
-        return list(indices), np.array(codes)
-
-    @abstractmethod
     def _parse_plain(self, decimal: DecimalMark) -> Parsed | None:
-        """Return what :func:`parse` would for a column of unformatted numbers, and ``None`` for any other."""
-
-
-class PackedCells(Cells):
-    """Cells in one string, which saves the 57 bytes that a list spends on each.
-
-    Args:
-        text: The concatenated cells.
-        lengths: The length of each.
-    """
-
-    def __init__(self, text: str, lengths: Codes) -> None:
-        self.text = text
-        self.offsets = np.pad(lengths, (1, 0)).cumsum(dtype=np.min_scalar_type(len(text)))
-
-    @classmethod
-    def of(cls, cells: Sequence[str]) -> PackedCells:
-        """Pack a sequence of strings."""
-        return cls("".join(cells), np.fromiter(map(len, cells), np.int64, len(cells)))
-
-    @classmethod
-    def concatenate(cls, parts: Sequence[PackedCells]) -> PackedCells:
-        """Join consecutive parts of a column."""
-        lengths = np.concatenate([np.diff(part.offsets) for part in parts])
-        return cls("".join(part.text for part in parts), lengths)
-
-    def __len__(self) -> int:
-        return len(self.offsets) - 1
-
-    def slice(self, start: int, stop: int) -> list[str]:
-        """Return the cells of a range of rows."""
-        text, offsets = self.text, self.offsets[start : stop + 1].tolist()
-        return [text[first:last] for first, last in pairwise(offsets)]
-
-    def take(self, rows: NDArray[np.bool_]) -> Cells:
-        """Return the cells that a mask selects."""
-        return self.of(list(compress(self.slice(0, len(self)), rows)))
-
-    def _parse_plain(self, decimal: DecimalMark) -> Parsed | None:
-        if re.search(f"[^0-9eE{decimal}+-]", self.text):
-            return None
+        """Return what :func:`parse` would for unformatted numbers and missing values, and ``None`` for other cells."""
         cells = self.slice(0, len(self))
-        if re.search(" 0[0-9]", " ".join(["", *cells])):
+        other_character = re.compile(f"[^0-9eE{decimal}+-]")
+        if other_character.search(self.text):
+            stripped = map(str.strip, cells)
+            cells = ["" if cell.lower() in MISSING_NUMBER else cell for cell in stripped]
+            if other_character.search("".join(cells)):
+                return None
+        text = " ".join(["", *cells])
+        if re.search(" 0[0-9]", text):
             return None
         try:
             values = np.array([float(cell.replace(",", ".") or "nan") for cell in cells])
         except ValueError:
             return None
-        if decimal not in self.text:
+        if decimal not in text:
             return Parsed(values)
         marked = (cell for cell in cells if decimal in cell)
         return Parsed(values, decimal, all(map(re.compile(PLAIN_AMBIGUOUS).fullmatch, marked)))
+
+
+class CellWriter:
+    """Collects the cells of a column in parts."""
+
+    def __init__(self) -> None:
+        self._texts: list[str] = []
+        self._lengths = array("I")
+
+    def extend(self, cells: Sequence[str]) -> None:
+        """Append cells."""
+        self._texts.append("".join(cells))
+        self._lengths.extend(map(len, cells))
+
+    def pack(self) -> Cells:
+        """Return all cells."""
+        return Cells("".join(self._texts), np.asarray(self._lengths))

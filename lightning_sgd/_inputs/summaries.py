@@ -14,7 +14,7 @@ from lightning_sgd._inputs.notation import MARKS, Numbers, is_number
 from lightning_sgd._inputs.validation import Words, expect, warn_at_user_line
 
 if TYPE_CHECKING:
-    from lightning_sgd.data.tables.cells import Cells
+    from lightning_sgd._inputs.cells import Cells
 
 STATISTICS: dict[str, Callable[[Numbers], Any]] = {
     "(?:grand |sub)?total[se]?(?: g[eé]n[eé]ral)?|sum|summe|gesamt(?:summe|ergebnis)?|totaal|somme|suma"
