@@ -11,18 +11,16 @@ from __future__ import annotations
 import gc
 import importlib
 import multiprocessing
-import sys
 import tempfile
 import time
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 import numpy as np
 import pyarrow as pa
-from pyarrow import csv
+from pyarrow import csv, parquet
 
 from benchmarks._shared import argument_parser, publish, table_head
 from lightning_sgd import TableDataModule
@@ -44,6 +42,7 @@ def write(path: Path, num_rows: int) -> None:
     columns["sold"] = random.choice(["yes", "no"], num_rows)
     columns["target"] = random.normal(3e5, 5e4, num_rows).round(2)
     csv.write_csv(pa.table(columns), path, csv.WriteOptions(quoting_style="none"))
+    parquet.write_table(pa.table(columns), path.with_suffix(".parquet"))
 
 
 def read(path: Path) -> object:
@@ -53,10 +52,9 @@ def read(path: Path) -> object:
     return [table.labels(name) if table.is_text(name) else table.numbers(name) for name in names]
 
 
-def read_without_pyarrow(path: Path) -> object:
-    """Do the same with the standard library's parser."""
-    with patch.dict(sys.modules, pyarrow=None):
-        return read(path)
+def read_parquet(path: Path) -> object:
+    """Do the same with the Parquet file beside it."""
+    return read(path.with_suffix(".parquet"))
 
 
 def set_up(path: Path) -> TableDataModule:
@@ -96,13 +94,14 @@ def main() -> None:
     """Print a Markdown table."""
     parser = argument_parser(__doc__, output="FILE")
     parser.add_argument("--rows", type=int, default=1_000_000, help="rows (default: a million)")
-    parser.add_argument("--rounds", type=int, default=5, help="timing rounds (default: 5)")
+    parser.add_argument("--rounds", type=int, default=3, help="timing rounds (default: 3)")
     args = parser.parse_args()
     if START_METHOD != "fork":
         parser.error("this benchmark needs Linux: it forks, and reads memory use from /proc")
     tasks = {
         "`pandas.read_csv`": pandas.read_csv,
         "Read and convert": read,
+        "Read and convert the same table in Parquet": read_parquet,
         "Read, split and fit the encodings": set_up,
         "Everything up to the first batch": first_batch,
     }
@@ -116,8 +115,6 @@ def main() -> None:
         for _ in range(args.rounds):
             for label, task in tasks.items():
                 results[label].append(forked(measure, task, path, small))
-        slow = forked(measure, read_without_pyarrow, path, small)
-        results["Read and convert without pyarrow (one round)"] = [slow]
     lines = [
         f"{args.rows:,} rows, {size / 1e6:.0f} MB; pandas {pandas.__version__}, pyarrow {pa.__version__}.\n",
         table_head(

@@ -8,6 +8,8 @@ from __future__ import annotations
 import json
 import math
 import os
+import subprocess
+import sys
 import threading
 import time
 import warnings
@@ -129,7 +131,6 @@ class Tracker(NamedTuple):
     make: Callable[[], Logger]
     read: Callable[[Any], Stored]
     files: set[str]
-    has_curves: bool = True
 
 
 def local_database() -> str:
@@ -147,7 +148,7 @@ TRACKERS = {
         lambda: MLFlowLogger(save_dir=str(Path("mlruns").absolute())), in_mlflow, FILES
     ),
     "MLflow, SQLite": Tracker(
-        lambda: MLFlowLogger(tracking_uri=local_database()), in_mlflow, FILES, has_curves=False
+        lambda: MLFlowLogger(tracking_uri=local_database()), in_mlflow, FILES
     ),
     "TensorBoard": Tracker(
         lambda: TensorBoardLogger("."), in_tensorboard, {"hard_samples.csv", *IMAGES}
@@ -207,10 +208,9 @@ def check(tracker: Tracker) -> tuple[int, int]:
             report(folder)
         assert (f"index {POISONED}" in printed.getvalue()) == (status == "failed")
         assert (f"index {POISONED}" in stored.text) == (status == "failed")
-        if tracker.has_curves:
-            losses = read_run(folder).metrics["loss"]
-            assert losses.steps.tolist() == list(range(trainer.global_step))
-            torch.testing.assert_close(losses.values.tolist(), trainer.lightning_module.losses)
+        losses = read_run(folder).metrics["loss"]
+        assert losses.steps.tolist() == list(range(trainer.global_step))
+        torch.testing.assert_close(losses.values.tolist(), trainer.lightning_module.losses)
     (trainer, stored), _ = runs
     assert tracker.files <= stored.files, tracker.files - stored.files
     assert stored.files.isdisjoint(SAMPLES), stored.files
@@ -296,6 +296,37 @@ def check_failing_store() -> str:
     return f"{len(paths)} requests for one file, in a fit of {seconds:.0f} s"
 
 
+OFFLINE_REPORT = """
+import os, sys
+
+def stop(event, arguments):
+    if event in ("socket.connect", "socket.getaddrinfo", "socket.sendto"):
+        print(event, arguments, file=sys.stderr, flush=True)
+        os._exit(1)
+
+sys.addaudithook(stop)
+from lightning_sgd.report import report
+
+report(".")
+"""
+
+
+def check_offline_report(tracker: Tracker) -> str:
+    """Check that a new process, with the tracker's default settings, reports on a run without a connection."""
+    logger = tracker.make()
+    train(logger, fails=False, callbacks=[], enable_checkpointing=False)
+    wandb.finish()
+    own = ("CI", "DO_NOT_TRACK", "MLFLOW_", "WANDB_")
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(own)}
+    command = [sys.executable, "-c", OFFLINE_REPORT]
+    done = subprocess.run(
+        command, env=environment, capture_output=True, encoding="utf-8", check=False
+    )
+    assert done.returncode == 0, done.stderr
+    assert " loss " in done.stdout, done.stdout
+    return "the loss, and no connection"
+
+
 HARD_CASES: dict[str, Callable[[], str]] = {
     "W&B, ranks of Local SGD": partial(check_wandb, "local_sgd"),
     "W&B, ranks of DDP": partial(check_wandb, "ddp"),
@@ -305,6 +336,10 @@ HARD_CASES: dict[str, Callable[[], str]] = {
     "W&B, a second attempt": partial(check_second_attempt, TRACKERS["W&B, offline"]),
     "MLflow, a second attempt": partial(check_second_attempt, TRACKERS["MLflow, files"]),
     "MLflow, a failing artifact store": check_failing_store,
+    **{
+        f"{name}: a report without plug-ins": partial(check_offline_report, TRACKERS[name])
+        for name in ("W&B, offline", "MLflow, files", "MLflow, SQLite")
+    },
 }
 
 

@@ -117,8 +117,9 @@ class Cells:
         text = " ".join(["", *cells])
         if re.search(" 0[0-9]", text):
             return None
+        with_points = text.replace(",", ".").split(" ")[1:] if decimal == "," else cells
         try:
-            values = np.array([float(cell.replace(",", ".") or "nan") for cell in cells])
+            values = np.array([float(cell or "nan") for cell in with_points])
         except ValueError:
             return None
         if decimal not in text:

@@ -63,10 +63,12 @@ def read_csv(path: Path, folder: Path | None = None) -> tuple[dict[str, Series],
     Returns:
         The metrics, and notes on irregularities in the file.
     """
-    content = read_binary(path, MAX_BYTES, folder)
     notes: list[str] = []
     try:
-        metrics = _Log(CsvFile(path.name, content, errors="replace"), notes).metrics()
+        file = CsvFile(path.name, read_binary(path, MAX_BYTES, folder), errors="replace")
+        metrics = _Log(file, notes).metrics()
+    except ReportError:
+        raise
     except ValueError as error:
         raise ReportError(
             printable(_with_notes(f"'{path}' cannot be read. {error}", notes))
@@ -88,6 +90,7 @@ class _Log:
             raise ValueError(f"It has a line of more than {MAX_LINE:,} characters.")
         self.file = file
         self.layout = file.layout()
+        self.index_names = self.layout.index_names()
         self.notes = notes
         self.lines = array("q")
         """The line of each row."""
@@ -110,6 +113,7 @@ class _Log:
             if has_step.any():
                 metrics[name] = Series(steps[lines][has_step], numbers[has_step])
         self._note_gaps_written_as_nan(columns, metrics)
+        self._note_shared_columns(columns, metrics)
         return metrics
 
     def _rows(self) -> Iterator[list[str]]:
@@ -248,8 +252,24 @@ class _Log:
                 )
                 return
 
+    def _note_shared_columns(
+        self, columns: Mapping[str, Column], metrics: Mapping[str, Series]
+    ) -> None:
+        """Note a log whose rows may belong to several metrics or runs, which a column of text names."""
+        texts = [name for name in columns.keys() - metrics if columns[name].cells.sample_has_words]
+        labels = sorted(filter(self._is_metric, texts))
+        if not labels:
+            return
+        for name, series in metrics.items():
+            if len(np.unique(series.steps)) < len(series):
+                self.notes.append(
+                    f"`{name}` has several values at one step, whatever `{labels[0]}` says: give each metric a "
+                    "column of its own"
+                )
+                return
+
     def _is_metric(self, name: str) -> bool:
-        is_index = name in self.layout.index_names() or PANDAS_INDEX.fullmatch(name)
+        is_index = name in self.index_names or PANDAS_INDEX.fullmatch(name)
         return not is_index and name.lower() not in (*STEP_NAMES, EPOCH)
 
     def _note_rows(self, what: str, lines: Sequence[int]) -> None:

@@ -160,6 +160,11 @@ def test_epochs_stand_in_for_steps_with_a_note(read, text, cause):
     assert read(text) == ({"loss": Series([1, 1, 2, 2], [4, 3, 2, 1])}, [note])
 
 
+def test_phases_that_share_a_column_get_a_note(read):
+    _, notes = read("step,phase,loss\n1,train,2\n1,val,3\n2,train,1\n2,val,2\n")
+    assert notes[-1].startswith("`loss` has several values at one step, whatever `phase` says")
+
+
 @pytest.mark.parametrize("encoding", ["cp1251", "shift_jis"])
 def test_another_code_page_gives_its_numbers_and_a_note(read, encoding):
     metrics, notes = read("step,loss,потери,ошибка\n1,2,3,4\n".encode(encoding))
