@@ -64,7 +64,7 @@ def compare(name: str, samples: Tensor, rounds: int) -> Result:
     batched, single = PAIRS[name]
     rows = samples.numpy()
     ours, theirs = [], []
-    batched(samples)  # weights are made once
+    batched(samples)  # imports SciPy
     for _ in range(rounds):
         ours.append(milliseconds_of(lambda: batched(samples)))
         theirs.append(milliseconds_of(lambda: [single(row) for row in rows]))

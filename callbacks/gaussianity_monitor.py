@@ -89,7 +89,7 @@ class GaussianityMonitor(GradientMonitor):
 
     Cost: up to ``num_batches`` forward and backward passes per measurement, split over the ranks. To fit
     ``max_overhead``, a measurement shrinks to as few as 20 gradients, and the final one to 60. The tests take
-    about a second on one CPU core.
+    about three seconds on one CPU core.
     Training stays bitwise identical.
 
     Args:
