@@ -56,7 +56,7 @@ def test_without_a_logger_a_file_is_moved_when_its_successor_is_whole(tmp_path, 
     def fill_the_disk(*_):
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(outputs, "_lines", fill_the_disk)  # after the header
+    monkeypatch.setattr(outputs, "_cells", fill_the_disk)  # after the header
     with pytest.warns(UserWarning, match="No space left"):
         fit(3)
     assert (tmp_path / "hard_samples.csv").read_bytes() == table

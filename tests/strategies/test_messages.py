@@ -64,7 +64,7 @@ def test_one_rank_is_told_only_what_happens_there(tmp_path, caplog, strategy, ou
     running = getattr(lightning_sgd, strategy)(period=2, outer_optimizer=outer)
     trainer(tmp_path, strategy=running, max_epochs=1).fit(Regression(sgd), batches())
     start = next(text for text in caplog.messages if text.startswith(strategy))
-    assert start.endswith("kB of parameters.") == (outer == "average")
+    assert start.endswith(" bytes of parameters.") == (outer == "average")
     assert ("averaged every 2 steps" in start) == (outer == "nesterov")
 
 
