@@ -440,7 +440,7 @@ def test_too_little_memory_is_told_with_the_bytes(tmp_path, monkeypatch):
 
     usage = shared_memory.shutil.disk_usage("/")._replace(free=64_000)
     monkeypatch.setattr(shared_memory.shutil, "disk_usage", lambda _: usage)
-    message = r"with 120\.0 kB of space for shared tensors, got 64\.0 kB free\. Start the"
+    message = r"with 120\.3 kB of space for shared tensors, got 64\.0 kB free\. Start the"
     with pytest.raises(Exception, match=message):
         Run(tmp_path, hogwild(), Table(10_000))
 

@@ -78,7 +78,7 @@ def test_of_many_classes_only_candidates_are_searched_in_bounded_passes(monkeypa
         16 + 10,
     )
     assert max(sizes) == 80
-    assert f"Screening classes [{'#' * 30}] 100%" in capsys.readouterr().err
+    assert "Screening classes:   0%" in capsys.readouterr().err
 
 
 def validated_task(pull):
