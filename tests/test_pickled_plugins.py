@@ -156,6 +156,7 @@ def test_a_monitor_that_0_7_0_has_migrated_and_pickled_again_works(tmp_path):
 def test_a_table_that_0_5_0_has_pickled_gives_the_same_batches(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)  # it reads its file again
     old = pickle.loads((Path(__file__).parent / "checkpoints/58f51b58/table_data.pkl").read_bytes())
+    assert old._table.numbers("a").tolist() == list(range(90))  # stored as an Arrow array
     rows = "".join(f"{i},{'uv'[i % 2]},{i % 3}\n" for i in range(90))
     (tmp_path / "table.csv").write_text(f"a,b,y\n{rows}")
     today = TableDataModule("table.csv", target="y")

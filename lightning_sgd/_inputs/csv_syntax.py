@@ -219,9 +219,8 @@ def open_binary(path: Path) -> Iterator[io.BufferedIOBase]:
             yield file
     except (OSError, EOFError, zlib.error) as error:
         remedy = "Check its permissions, and that it was copied completely."
-        raise bad_value(
-            "path", "a readable file", Words(f"{path.name}: {error}"), remedy
-        ) from error
+        got = Words(f"{path.name}: {error}")
+        raise bad_value("path", "a readable file", got, remedy) from error
 
 
 @contextmanager

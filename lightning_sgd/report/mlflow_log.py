@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import os
 import re
-import sqlite3
 from contextlib import closing, suppress
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, NamedTuple
-from unittest.mock import patch
 
 from lightning_sgd._system.terminal import printable
 from lightning_sgd.report.files import ReportError
@@ -47,6 +45,8 @@ def runs_in(database: Path) -> list[str]:
 
     The client is not asked, because it adds its tables to any database that lacks them.
     """
+    import sqlite3  # some builds of Python lack it
+
     query = (
         "SELECT experiment_id || '/' || run_uuid FROM runs WHERE lifecycle_stage = 'active' "
         "ORDER BY start_time DESC"
@@ -100,6 +100,8 @@ def read_file_store(folder: Path) -> Stored:
 
 
 def _read(uri: str, run_id: str, source: Path) -> Stored:
+    from unittest.mock import patch
+
     with patch.dict(os.environ, ENVIRONMENT):
         try:
             from mlflow import MlflowClient
