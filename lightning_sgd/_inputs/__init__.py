@@ -1,1 +1,1 @@
-"""Checking and converting the arguments that users pass."""
+"""Checking and converting the arguments and CSV files that users pass."""

@@ -104,7 +104,8 @@ def _matches(cells: Cells, row: int, summary: Summary) -> bool | None:
     """Compare a cell with the statistic, up to the rounding of displayed values. ``None`` means no evidence."""
     readings = map(cells.parsed_with, MARKS) if cells.parsed.is_ambiguous else [cells.parsed]
     for values in (reading.by_row() for reading in readings):
-        shown, above = values[row], values[:row][np.isfinite(values[:row])]
+        shown = values[row]
+        above = values[:row][np.isfinite(values[:row])]
         if len(above) < 2:
             return None
         exact = float(summary.statistic(above))

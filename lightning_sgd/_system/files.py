@@ -28,8 +28,8 @@ def temporary_beside(path: Path) -> Path:
 
 
 def expand_home(path: str | Path) -> Path:
-    """Expand a leading ``~``. Unlike ``Path.expanduser``, this accepts a file that is named ``~old.csv``."""
-    return Path(os.path.expanduser(path))  # noqa: PTH111
+    """Expand a leading ``~``."""
+    return Path(os.path.expanduser(path))  # noqa: PTH111  # pathlib raises for a file named ~old.csv
 
 
 @contextmanager
