@@ -270,9 +270,15 @@ def _find_header(rows: Sequence[Layout]) -> Layout:
             titles = rows[: rows.index(row)]
             # Numbers suggest data below an incomplete header, except for years below a plain title.
             is_plain = all(sum(map(bool, title.names)) == 1 for title in titles)
-            is_data = any(is_number(name) for name, _ in (named[:1] if is_plain else named))
+            is_data = any(_is_numbers(name) for name, _ in (named[:1] if is_plain else named))
             return rows[0] if is_data else row
     return rows[0]
+
+
+def _is_numbers(cell: str) -> bool:
+    """Return whether a cell is a number, or several that are separated by spaces."""
+    parts = cell.split()
+    return is_number(cell) or (len(parts) > 1 and all(map(is_number, parts)))
 
 
 def _has_stray_quote(lines: Sequence[str], layout: Layout) -> bool:

@@ -245,6 +245,7 @@ ERRORS = {
     "got 3 in line 4 .* A header with other columns": "a,target\n5,1\n6,2\na,b,target\n1,2,3",
     "`target` .* not by spaces": "a target\n5 1\n6 2",
     "got 2 in line 2 .* not by spaces": "a target\n5,5 1\n6 2",
+    "got 2 in line 2 .* one cell: .* not by spaces": "a target\n5 1,5\n6 2,5\n7 3,5",
     r"got 3 in line 3 of t.csv\. Quote": "a,target\n5,1\n1,6,2\n7,3",
     "`a` .* '3' in line 5 .* % in all": lines("a,target", lambda n: f"{n}{'%' * (n != 3)},{n}"),
     "`a` .* '9-' in line 11": lines("a,target", lambda n: f"{n}{'-' * (n == 9)},{n}"),

@@ -100,6 +100,7 @@ ERRORS = {
     "line 2 .* start the header with ','": FRAME.to_csv(index_label=False),
     "line 2 .* remove the trailing ','": HEADER + "".join(ROWS).replace("\n", ",\n"),
     "not by spaces": FRAME.to_csv(index=False, sep=" "),
+    "one cell: .* not by spaces": FRAME.to_csv(index=False, sep=" ", decimal=","),
     "the header iteration, loss .* `step` or `epoch`": "iteration,loss\n10,3\n20,2\n",
     "the header 0, 249, 4.5": "".join(ROWS),
     "line 11 .* A header with other columns": f"{LOG}epoch,loss,step,val/é\n3,0.1,2499,\n",
