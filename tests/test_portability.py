@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import io
+import os
 import subprocess
 import sys
 import zipapp
@@ -105,6 +106,20 @@ def test_a_pipe_as_on_windows_takes_any_text(monkeypatch):
     speak_to_any_terminal()
     pipe.write("ε ≤ 2 × 3")
     assert pipe.buffer.getvalue().decode("cp1252") == r"\u03b5 \u2264 2 × 3"
+
+
+def test_a_file_that_was_redirected_to_a_pipe_takes_any_text(tmp_path, monkeypatch):
+    """A batch job writes to a file, and ``tee`` or a tracker then takes over the descriptor."""
+    reading_end, writing_end = os.pipe()
+    log = tmp_path / "log"
+    with os.fdopen(reading_end, "rb") as pipe, log.open("w", encoding="ascii") as stream:
+        os.dup2(writing_end, stream.fileno())
+        os.close(writing_end)
+        monkeypatch.setattr(sys, "stdout", stream)
+        speak_to_any_terminal()
+        stream.write("ε")
+        stream.close()
+        assert pipe.read() == rb"\u03b5"
 
 
 @pytest.mark.drill

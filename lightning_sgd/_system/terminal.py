@@ -7,6 +7,7 @@ import re
 import sys
 import unicodedata
 from collections.abc import Iterator
+from contextlib import suppress
 
 from rich.cells import cell_len
 from rich.console import Console, ConsoleOptions
@@ -36,7 +37,10 @@ def printable(text: object) -> str:
 def speak_to_any_terminal() -> None:
     """Let the standard output escape the characters that its encoding lacks, as the standard error does."""
     if isinstance(sys.stdout, io.TextIOWrapper):  # a notebook has a stream of its own
-        sys.stdout.reconfigure(errors="backslashreplace")
+        # Python sets the handler and then asks for the position, which a file that has since
+        # been redirected to a pipe no longer has.
+        with suppress(OSError):
+            sys.stdout.reconfigure(errors="backslashreplace")
 
 
 def console() -> Console:
