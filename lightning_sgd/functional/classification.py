@@ -160,7 +160,8 @@ def _squeezed(shape: Sequence[int]) -> tuple[int, ...]:
 def aligned_targets(module: nn.Module, batch: Any, places: BatchPlaces) -> Tensor:
     """Return the targets of a batch, shifted to the next token where a causal language model's loss would do so."""
     targets: Tensor = value_at(batch, places.targets)
-    inputs, name = value_at(batch, places.inputs), places.inputs[-1]
+    inputs = value_at(batch, places.inputs)
+    name = places.inputs[-1]
     if name == "input_ids" and targets.shape == inputs.shape:
         is_unshifted = bool(((targets == inputs) | (targets == IGNORE_INDEX)).all())
     elif name == "inputs_embeds" and places.targets[-1] == "labels" and targets.ndim == 2:

@@ -135,7 +135,8 @@ def model_outputs(result: Any, for_attack: bool = False) -> Tensor:
         ValueError: If there is no such tensor.
     """
     outputs: Tensor = logits_of(result)
-    got, remedy = Words(f"a {type(outputs).__name__}"), "Pass a function that returns the logits."
+    got = Words(f"a {type(outputs).__name__}")
+    remedy = "Pass a function that returns the logits."
     expect(isinstance(outputs, Tensor), "model", "a function that returns a tensor", got, remedy)
     wide = outputs.to(accumulation_dtype(outputs.dtype))
     if for_attack and outputs.dtype == torch.float16 and wide.requires_grad:

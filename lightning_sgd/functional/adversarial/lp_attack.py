@@ -268,11 +268,14 @@ def perturbation_set(attack: LpAttack, inputs: Tensor) -> PerturbationSet:
         ValueError: If the inputs are outside of the bounds.
     """
     # Steps of 1/255 near 1 are lost in half precision: only what the model gets is rounded.
-    dtype, inputs = inputs.dtype, inputs.to(accumulation_dtype(inputs.dtype))
+    dtype = inputs.dtype
+    inputs = inputs.to(accumulation_dtype(inputs.dtype))
     if attack.mean is None or attack.std is None:
-        shift, unit = inputs.new_zeros(()), inputs.new_ones(())
+        shift = inputs.new_zeros(())
+        unit = inputs.new_ones(())
     else:
-        shift, unit = _by_channel(attack.mean, inputs), 1 / _by_channel(attack.std, inputs)
+        shift = _by_channel(attack.mean, inputs)
+        unit = 1 / _by_channel(attack.std, inputs)
     make = SETS[attack.norm]
     if attack.bounds is None:
         return make(inputs, attack.eps, None, unit)
@@ -333,7 +336,8 @@ class _Normalization(nn.Module):
 
     def __init__(self, mean: Sequence[float] | None, std: Sequence[float] | None) -> None:
         super().__init__()
-        self.mean, self.std = mean, std
+        self.mean = mean
+        self.std = std
 
     def forward(self, inputs: Tensor) -> Tensor:
         if self.mean is None or self.std is None:

@@ -32,7 +32,9 @@ class PerturbationSet(ABC):
         bounds: tuple[Tensor, Tensor] | None = None,
         unit: Tensor | float = 1.0,
     ) -> None:
-        self.inputs, self.eps, self.unit = inputs, eps, unit
+        self.inputs = inputs
+        self.eps = eps
+        self.unit = unit
         # The inputs themselves are always allowed: normalised ones may miss their bounds by a rounding error.
         self.lower = None if bounds is None else torch.minimum(inputs, bounds[0])
         self.upper = None if bounds is None else torch.maximum(inputs, bounds[1])
@@ -81,7 +83,8 @@ class L2Set(PerturbationSet):
 
     def random_points(self, generator: torch.Generator) -> Tensor:
         """Draw uniformly from the ball: a normal direction, and a length whose D-th power is uniform."""
-        inputs, kind = self.inputs, _kind(self.inputs)
+        inputs = self.inputs
+        kind = _kind(self.inputs)
         direction = torch.randn(inputs.shape, generator=generator, **kind)
         num_values = max(1, math.prod(inputs.shape[1:]))
         share = torch.rand(_column(inputs), generator=generator, **kind)

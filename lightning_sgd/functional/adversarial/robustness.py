@@ -63,7 +63,8 @@ def _evaluate(
 
 
 def _num_correct(criterion: Criterion, outputs: Tensor) -> Tensor:
-    labels, targets = criterion.labels, criterion.targets
+    labels = criterion.labels
+    targets = criterion.targets
     if labels is None:
         if not targets.is_floating_point() and outputs.ndim == targets.ndim + 1:
             warn_at_user_line(
@@ -156,5 +157,6 @@ def curve_sums(
     perturbed = one_step(model, inputs, targets, keep_best=False)
     after_one_step, has_target = _evaluate(attack, model, perturbed, targets)
     is_still = (perturbed == inputs).flatten(1).all(1) & has_target
-    vanished, num_samples = is_still.sum()[None], has_target.sum()[None]
+    vanished = is_still.sum()[None]
+    num_samples = has_target.sum()[None]
     return torch.cat([after_one_step[:2], vanished, sums[:, 1], sums[:, 2], num_samples])

@@ -57,7 +57,8 @@ def separation_margin(inputs: Tensor, labels: Tensor | None = None, norm: Norm =
     expect(bool(rows.isfinite().all()), "inputs", "finite", inputs, remedy)
     if rows.dtype in (torch.float16, torch.bfloat16):
         rows = rows.float()
-    smallest, power = math.inf, 2.0 if norm == "l2" else math.inf
+    smallest = math.inf
+    power = 2.0 if norm == "l2" else math.inf
     size = max(1, MAX_DISTANCES // max(1, len(rows)))
     for begin in range(0, len(rows), size):
         part = rows[begin : begin + size]

@@ -40,7 +40,8 @@ def newton_objective(
         tensor(-0.1875)
     """
     if weights is None:
-        curvatures, total = hessians.clamp(min=hessian_floor), float(len(steps))
+        curvatures = hessians.clamp(min=hessian_floor)
+        total = float(len(steps))
         return (gradients * steps + curvatures * steps.square() / 2).sum() / total
     floors = hessian_floor * weights.to(hessians.dtype)[:, None]
     rows = gradients * steps + hessians.maximum(floors) * steps.square() / 2

@@ -61,7 +61,8 @@ class PairwiseLogistic(BoostingLoss):
         better, worse = ordered_pairs(targets, groups)
         flat = scores.reshape(-1)
         doubts = (-self.sigma * (flat[better] - flat[worse])).sigmoid()
-        pulls, bends = self.sigma * doubts, self.sigma**2 * doubts * (1 - doubts)
+        pulls = self.sigma * doubts
+        bends = self.sigma**2 * doubts * (1 - doubts)
         if weights is not None:
             shares = (weights[better] * weights[worse]).to(flat)
             pulls, bends = pulls * shares, bends * shares

@@ -53,7 +53,9 @@ class BlockLayout:
         self, now: Tensor, origin: Tensor, first: int, count: int, *, is_finite: bool
     ) -> Tensor:
         """Return some blocks of the difference of two vectors, padded with zeros."""
-        moved, gaps, end = now.new_empty(count * BLOCK), [], 0
+        moved = now.new_empty(count * BLOCK)
+        gaps = []
+        end = 0
         for here, there in self.pieces(first, count):
             subtract(now[there], origin[there], moved[here], is_finite=is_finite)
             gaps.append(moved[end : here.start])

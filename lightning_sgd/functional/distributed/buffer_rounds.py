@@ -17,7 +17,8 @@ def buffer_periods(sizes: Mapping[str, float], limit: float) -> dict[str, int]:
         >>> buffer_periods({"average": 160_000, "center": 2000}, limit=10_000)
         {'center': 1, 'average': 20}
     """
-    limit, names = max(limit, SMALL_BYTES), sorted(sizes, key=sizes.__getitem__)
+    limit = max(limit, SMALL_BYTES)
+    names = sorted(sizes, key=sizes.__getitem__)
     totals = list(accumulate((sizes[name] for name in names), initial=0.0))
     small = max(total for total in totals if total <= limit / 2)
     period = math.ceil((totals[-1] - small) / (limit - small))

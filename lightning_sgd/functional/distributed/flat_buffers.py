@@ -44,7 +44,8 @@ class FlatBuffers:
         self.tensors = unique(tensors)
         self.exact = exact
         local = list(map(elements, self.tensors))
-        self._keys, self._shapes = list(map(self._key, local)), [x.shape for x in local]
+        self._keys = list(map(self._key, local))
+        self._shapes = [x.shape for x in local]
         # In order of first occurrence, which is that of the parameters and so the same on all ranks: buffers need no
         # names.
         self._sizes = {key: [HEADER] for key in self._keys}
@@ -209,7 +210,8 @@ def same_tensors(first: Sequence[Tensor], second: Sequence[Tensor]) -> bool:
 
 def spans(tensors: Sequence[Tensor], among: Sequence[Tensor]) -> list[slice]:
     """Return where some tensors lie in a vector of the real elements of ``among``."""
-    chosen, ends = set(tensors), [0, *accumulate(real(x).numel() for x in among)]
+    chosen = set(tensors)
+    ends = [0, *accumulate(real(x).numel() for x in among)]
     return [slice(*ends[i : i + 2]) for i, x in enumerate(among) if x in chosen]
 
 

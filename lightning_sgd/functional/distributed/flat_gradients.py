@@ -60,7 +60,8 @@ class FlatGradients:
         # Rounded up, because shards of an all-to-all must be of equal length; the padding is zero in every row.
         least = -(-self.numel // num_shards)
         self.num_buckets = 1 if count_buckets is None else count_buckets(least)
-        self.num_shards, self.shard_size = num_shards, least + -least % self.num_buckets
+        self.num_shards = num_shards
+        self.shard_size = least + -least % self.num_buckets
         shape = num_rows, self.shard_size * num_shards
         self.rows = torch.zeros(shape, dtype=self._dtype(), device=self._device())
         self._kept: dict[tuple[int, torch.dtype], list[Tensor]] = {}
@@ -103,7 +104,8 @@ class FlatGradients:
             # own.
             row[: self.numel].fill_(torch.nan)
             return
-        into, source = [], []
+        into = []
+        source = []
         for index, (tensor, view) in enumerate(zip(self.tensors, self.views(row), strict=True)):
             gradient = tensor.grad
             if gradient is None:
@@ -129,7 +131,8 @@ class FlatGradients:
         """
         if factor != 1.0:
             row.mul_(factor)
-        into, source = [], []
+        into = []
+        source = []
         for tensor, view, is_used in zip(self.tensors, self.views(row), used, strict=True):
             if not is_used:
                 # An optimizer skips `None`, but decays weights and moves momentum for a gradient of zeros.
@@ -145,7 +148,8 @@ class FlatGradients:
         """Return the parts of a row, of shape (ns,), in the shapes of the tensors."""
         # Only views of the matrix are cached: others would keep their memory alive.
         is_own = row.is_contiguous() and row.untyped_storage() is self.rows.untyped_storage()
-        cache, key = self._kept if is_own else {}, (row.data_ptr(), row.dtype)
+        cache = self._kept if is_own else {}
+        key = (row.data_ptr(), row.dtype)
         if key not in cache:
             parts = torch.split(row[: self.numel], self.sizes)
             cache[key] = [part.view(shape) for part, shape in zip(parts, self._shapes, strict=True)]
@@ -158,7 +162,8 @@ class FlatGradients:
 
     def tensors_by_bucket(self) -> list[list[int]]:
         """List for each bucket the indices of the tensors that lie in it, wholly or in part."""
-        length, begin = self.rows.shape[1] // self.num_buckets, 0
+        length = self.rows.shape[1] // self.num_buckets
+        begin = 0
         members: list[list[int]] = [[] for _ in range(self.num_buckets)]
         for index, size in enumerate(self.sizes):
             for bucket in members[begin // length : (begin + size - 1) // length + 1]:

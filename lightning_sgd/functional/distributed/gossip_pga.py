@@ -105,7 +105,8 @@ class Smoothed:
     """
 
     def __init__(self, decay: float) -> None:
-        self.decay, self.value = decay, torch.tensor(math.nan, dtype=torch.float64)
+        self.decay = decay
+        self.value = torch.tensor(math.nan, dtype=torch.float64)
 
     @torch.no_grad()
     def update(self, loss: Tensor) -> None:
@@ -149,9 +150,12 @@ class AdaptivePeriod:
         in_order = 1 <= smallest <= initial <= largest
         expect(in_order, "period", f"in [{smallest}, {largest}]", initial, remedy)
         expect(warmup_steps >= 0, "warmup_steps", "at least 0", warmup_steps, "The default is 0.")
-        self.initial, self.warmup_steps = initial, warmup_steps
-        self.smallest, self.largest = smallest, largest
-        self.value, self.reference = initial, math.nan
+        self.initial = initial
+        self.warmup_steps = warmup_steps
+        self.smallest = smallest
+        self.largest = largest
+        self.value = initial
+        self.reference = math.nan
 
     def update(self, step: int, loss: float) -> None:
         """Update the period by the mean loss over the ranks at a global average [F]."""
@@ -174,4 +178,5 @@ class AdaptivePeriod:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore :meth:`state_dict`."""
-        self.value, self.reference = state["value"], state["reference"]
+        self.value = state["value"]
+        self.reference = state["reference"]

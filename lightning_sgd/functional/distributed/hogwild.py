@@ -173,14 +173,17 @@ class DelayRecord:
     """
 
     def __init__(self, table: Any, rank: int) -> None:
-        self.table, self.rank = table, rank
-        self._seen, self._has_written = 0, True
+        self.table = table
+        self.rank = rank
+        self._seen = 0
+        self._has_written = True
         self._last = (0, 0)
 
     def read(self) -> None:
         """Record that parameters are read, unless they were since the last update: accumulated gradients count once."""
         if self._has_written:
-            self._seen, self._has_written = self._num_of_others(), False
+            self._seen = self._num_of_others()
+            self._has_written = False
 
     def write(self) -> None:
         """Count an update of this process, and the updates of the others since it has read the parameters."""

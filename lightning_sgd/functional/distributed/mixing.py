@@ -39,7 +39,8 @@ class Mixing:
     def __init__(
         self, num_ranks: int, num_rounds: int, row: Callable[[int, int], Mapping[int, float]]
     ) -> None:
-        self.num_ranks, self.num_rounds = num_ranks, num_rounds
+        self.num_ranks = num_ranks
+        self.num_rounds = num_rounds
         self._rows = [
             # A weight of zero needs no message.
             [{j: w for j, w in row(rank, t).items() if w} for rank in range(num_ranks)]

@@ -118,7 +118,8 @@ def fragment_of(tensor: Tensor, fragment: int, num_fragments: int) -> Tensor:
         tensor([3, 4])
     """
     if is_sharded(tensor):
-        span, first = _fragment_rows(len(tensor), fragment, num_fragments), first_row(tensor)
+        span = _fragment_rows(len(tensor), fragment, num_fragments)
+        first = first_row(tensor)
         return elements(tensor)[max(span.start - first, 0) : max(span.stop - first, 0)]
     whole = tensor.detach()
     if num_fragments == 1:
@@ -188,7 +189,8 @@ class OuterOptimizer:
     """
 
     def __init__(self, make: MakeOptimizer | None, num_fragments: int = 1) -> None:
-        self.make, self.num_fragments = make, num_fragments
+        self.make = make
+        self.num_fragments = num_fragments
         self.optimizer: Optimizer | None = None
         self.weights: dict[Tensor, list[Tensor]] = {}
         self.flats = [FlatBuffers([]) for _ in range(num_fragments)]
@@ -252,7 +254,8 @@ class OuterOptimizer:
             fragment: The fragment of which they are the means.
             is_finite: Whether the weights are known to have no infinite entry.
         """
-        optimizer, weights = self.optimizer, [self.weights[tensor][fragment] for tensor in tensors]
+        optimizer = self.optimizer
+        weights = [self.weights[tensor][fragment] for tensor in tensors]
         if optimizer is not None and not type(optimizer).__module__.startswith("torch.optim."):
             means = _flat_copies(means, weights)  # it may keep a gradient without cloning it
         for dtype, run in runs(tensors, weights, means):
@@ -304,7 +307,8 @@ class OuterOptimizer:
         tensors = list(self.weights)
 
         def converted(index: int, value: Any) -> Any:
-            tensor, fragment = tensors[index // self.num_fragments], index % self.num_fragments
+            tensor = tensors[index // self.num_fragments]
+            fragment = index % self.num_fragments
             has_rows = isinstance(value, LocalRows) or (isinstance(value, Tensor) and value.dim())
             return convert(value, tensor, fragment, self.num_fragments) if has_rows else value
 

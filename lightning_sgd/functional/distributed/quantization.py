@@ -54,7 +54,8 @@ class WireFormat(ABC):
     """
 
     block_bytes: int
-    is_rotated, alignment = False, BLOCK
+    is_rotated = False
+    alignment = BLOCK
 
     @abstractmethod
     def encode_(self, blocks: Tensor, out: Tensor) -> None:
@@ -118,7 +119,8 @@ def _numbered_chunks(*tensors: Tensor) -> Iterator[tuple[Any, ...]]:
 
 
 class _BFloat16(WireFormat):
-    block_bytes, alignment = 2 * BLOCK, 1
+    block_bytes = 2 * BLOCK
+    alignment = 1
 
     def encode_(self, blocks: Tensor, out: Tensor) -> None:
         blocks.sub_(self.decode(out).copy_(blocks))
@@ -133,7 +135,8 @@ class _BFloat16(WireFormat):
 class _Int8(WireFormat):
     """Levels plus ``most``, followed by the scale."""
 
-    block_bytes, most = BLOCK + 4, 127
+    block_bytes = BLOCK + 4
+    most = 127
 
     def encode_(self, blocks: Tensor, out: Tensor) -> None:
         if blocks.is_cpu:  # where the norm takes 12 times as long
@@ -165,7 +168,8 @@ class _Int8(WireFormat):
 class _Int4(_Int8):
     """Element i shares a byte with element i + 128."""
 
-    block_bytes, most = BLOCK // 2 + 4, 7
+    block_bytes = BLOCK // 2 + 4
+    most = 7
 
     def _store(self, levels: Tensor, codes: Tensor) -> None:
         high, low = levels.chunk(2, dim=-1)
@@ -188,7 +192,9 @@ class _FewBits(WireFormat):
     is_rotated = True
 
     def __init__(self, bits: Literal[1, 2]) -> None:
-        self.bits, self.most, self.block_bytes = bits, 2**bits - 1, BLOCK * bits // 8 + 2
+        self.bits = bits
+        self.most = 2**bits - 1
+        self.block_bytes = BLOCK * bits // 8 + 2
 
     def encode_(self, blocks: Tensor, out: Tensor) -> None:
         levels, _ = self._round(blocks, out)
@@ -200,7 +206,8 @@ class _FewBits(WireFormat):
         self._send_fed_(errors, fed.view_as(errors), out)
 
     def _send_mean_(self, errors: Tensor, parts: list[Tensor], out: Tensor) -> None:
-        fed, factor = torch.empty_like(errors), _DELAY / len(parts)
+        fed = torch.empty_like(errors)
+        factor = _DELAY / len(parts)
         for i, part in enumerate(parts):
             total = fed if i else errors
             torch.addcmul(total, self._levels(part), self._scales(part), value=factor, out=fed)
@@ -215,7 +222,8 @@ class _FewBits(WireFormat):
 
     def _round(self, blocks: Tensor, out: Tensor) -> tuple[Tensor, Tensor]:
         """Write the bytes, scaled by the root mean square, and return the levels and the norms of the blocks."""
-        norms, scales = torch.linalg.vector_norm(blocks, dim=1, keepdim=True), self._scales(out)
+        norms = torch.linalg.vector_norm(blocks, dim=1, keepdim=True)
+        scales = self._scales(out)
         torch.threshold_(norms, _SMALLEST_RMS * BLOCK**0.5, 0)
         torch.div(norms, self.bits * BLOCK**0.5, out=scales)
         if self.bits == 1:
@@ -244,9 +252,11 @@ class _FewBits(WireFormat):
 
     def _add(self, values: Tensor, packed: Tensor, out: Tensor, pieces: Pieces) -> None:
         dtype = torch.float32 if packed.is_cpu else torch.float16  # exact too, but slow on a CPU
-        levels, scales = rotate(self._levels(packed, dtype)), self._scales(packed)
+        levels = rotate(self._levels(packed, dtype))
+        scales = self._scales(packed)
         for here, there in pieces:
-            first, (last, rest) = here.start // BLOCK, divmod(here.stop, BLOCK)
+            first = here.start // BLOCK
+            last, rest = divmod(here.stop, BLOCK)
             tail = there.stop - rest
             if first < last:
                 old, new = (x[there.start : tail].view(-1, BLOCK) for x in (values, out))
@@ -261,10 +271,8 @@ class _FewBits(WireFormat):
         return self._to_levels(codes.flatten(-2), dtype)
 
     def _to_levels(self, codes: Tensor, dtype: torch.dtype = torch.int8) -> Tensor:
-        lowest, out = (
-            _constant((-self.most,), torch.int8, codes.device),
-            torch.empty_like(codes, dtype=dtype),
-        )
+        lowest = _constant((-self.most,), torch.int8, codes.device)
+        out = torch.empty_like(codes, dtype=dtype)
         return torch.add(lowest, codes.view(torch.int8), alpha=2, out=out)
 
     def _scales(self, packed: Tensor) -> Tensor:
@@ -273,7 +281,8 @@ class _FewBits(WireFormat):
 
 def rotate(blocks: Tensor) -> Tensor:
     """Multiply each 64 numbers by an orthogonal Hadamard matrix, which is its own inverse."""
-    groups, rotation = blocks.view(-1, _GROUP), _rotation(blocks.dtype, blocks.device)
+    groups = blocks.view(-1, _GROUP)
+    rotation = _rotation(blocks.dtype, blocks.device)
     # `out` is exempt from autocast.
     return torch.mm(groups, rotation, out=torch.empty_like(groups)).view_as(blocks)
 
@@ -338,7 +347,8 @@ class ErrorFeedback:
     """
 
     def __init__(self, wire: WireFormat) -> None:
-        self.wire, self.alignment = wire, wire.alignment
+        self.wire = wire
+        self.alignment = wire.alignment
         self.residuals: dict[str, Tensor] = {}
 
     def pack(
@@ -374,7 +384,8 @@ class ErrorFeedback:
     def release_row(self, rank: int, factor: float = 1.0) -> None:
         """Move the errors of the row that this rank has combined into its own, and multiply those by a factor."""
         for key in [key for key in self.residuals if key.startswith("sent")]:
-            sent, returned = self.residuals[key], self.residuals.pop("returned" + key[4:], None)
+            sent = self.residuals[key]
+            returned = self.residuals.pop("returned" + key[4:], None)
             if returned is not None and rank * len(returned) < len(sent):
                 rows = sent.view(-1, *returned.shape)
                 rows[rank].add_(returned.to(sent), alpha=len(rows))  # which the mean divides again

@@ -149,7 +149,8 @@ class SliceTable:
 
     def _places(self, matrix: Tensor, tensors: Sequence[Tensor | None]) -> list[Tensor]:
         """Return the views of a matrix that belong to :meth:`parts_of`."""
-        places, blocks = [], matrix.split_with_sizes(self._widths, dim=1)
+        places = []
+        blocks = matrix.split_with_sizes(self._widths, dim=1)
         for tensor, block, size, width in zip(
             tensors, blocks, self._sizes, self._widths, strict=True
         ):
@@ -179,7 +180,8 @@ class SliceTable:
     @torch.no_grad()
     def row_of(self, slices: Sequence[Tensor]) -> Tensor:
         """Return the row of which these are the :meth:`views`, in the widest of their dtypes."""
-        parts, zeros = [], slices[0].new_zeros(self.num_ranks)
+        parts = []
+        zeros = slices[0].new_zeros(self.num_ranks)
         for piece, width in zip(slices, self._widths, strict=True):
             parts += [piece, zeros[:missing]] if (missing := width - piece.numel()) else [piece]
         dtype = reduce(torch.promote_types, {piece.dtype for piece in slices})

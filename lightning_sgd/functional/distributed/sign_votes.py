@@ -193,7 +193,8 @@ class Decision(NamedTuple):
 def decide(planes: Sequence[Tensor], num_votes: int) -> Decision:
     """Compare the counts of votes for +1, see :func:`count_planes`, with half of the number of votes."""
     half = num_votes // 2
-    won, equal = torch.zeros_like(planes[0]), torch.full_like(planes[0], -1)
+    won = torch.zeros_like(planes[0])
+    equal = torch.full_like(planes[0], -1)
     # Digit by digit from the highest: the first one in which they differ decides.
     for weight in reversed(range(max(len(planes), half.bit_length()))):
         plane = planes[weight] if weight < len(planes) else torch.zeros_like(won)

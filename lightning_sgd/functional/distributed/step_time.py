@@ -255,7 +255,8 @@ def waiting_times(
         6.0
     """
     last = min(1.0, BUCKET / num_bytes)
-    everything, one = costs.all_reduce, costs.swap
+    everything = costs.all_reduce
+    one = costs.swap
     return {
         "ddp": Waiting(
             last * everything, (1 - last) * everything, BACKWARD * compute / num_batches

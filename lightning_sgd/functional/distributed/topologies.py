@@ -245,7 +245,8 @@ class FromGraph(Topology):
         # numbers.
         order = sorted(nodes) if set(nodes) == set(range(len(nodes))) else nodes
         ranks = {node: rank for rank, node in enumerate(order)}
-        self.num_nodes, self.is_directed = len(order), bool(graph.is_directed())
+        self.num_nodes = len(order)
+        self.is_directed = bool(graph.is_directed())
         # Every rank keeps its own model anyway, so loops say nothing.
         edges = {(ranks[a], ranks[b]) for a, b in graph.edges() if a != b}
         self.edges = edges if self.is_directed else edges | {(b, a) for a, b in edges}

@@ -56,7 +56,8 @@ class PeakBytes:
     """The largest number of bytes that one optimizer step has sent."""
 
     def __init__(self) -> None:
-        self._before, self._peak = 0.0, 0.0
+        self._before = 0.0
+        self._peak = 0.0
 
     def begin_step(self, traffic: Traffic | None) -> None:
         """Note what has been sent before a step."""

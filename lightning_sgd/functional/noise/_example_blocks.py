@@ -16,7 +16,9 @@ from lightning_sgd.functional.layers import is_transposed_linear
 from lightning_sgd.functional.noise.example_gradients import MAX_GROUPS, Block, is_supported
 from lightning_sgd.functional.precision import accumulation_dtype
 
-_AREA, _MAX_ROWS, _MAX_KEPT = 4096, 2**16, 16
+_AREA = 4096
+_MAX_ROWS = 2**16
+_MAX_KEPT = 16
 """Entries and rows of a block, and features that are kept of an activation."""
 
 
@@ -54,7 +56,8 @@ class AffineBlock(Block):
         self, kept: Tensor, output_gradient: Tensor, groups: int
     ) -> tuple[Tensor, Tensor]:
         """Return what each group of examples adds to the gradients of weight and bias."""
-        errors, shape = self._channels(output_gradient), (groups, -1, kept.shape[-1])
+        errors = self._channels(output_gradient)
+        shape = (groups, -1, kept.shape[-1])
         return (errors * kept).reshape(shape).sum(1), errors.reshape(shape).sum(1)
 
     def fits(self, output: Tensor) -> bool:
@@ -84,7 +87,8 @@ class _LookupBlock(Block):
         self, kept: Tensor, output_gradient: Tensor, groups: int
     ) -> tuple[Tensor, Tensor]:
         assert isinstance(self.layer, nn.Embedding)
-        rows, indices = range(self.layer.num_embeddings)[self.outputs], kept.reshape(groups, -1, 1)
+        rows = range(self.layer.num_embeddings)[self.outputs]
+        indices = kept.reshape(groups, -1, 1)
         errors = output_gradient[..., self.inputs]
         errors = errors.reshape(groups, -1, errors.shape[-1]).to(accumulation_dtype(errors.dtype))
         padding = -1 if self.layer.padding_idx is None else self.layer.padding_idx

@@ -56,13 +56,12 @@ def choose_positions(
         labels = expect_labels(
             labels, "reference", outputs, reference, "Pass one class per prediction."
         )
-        class_dim, classes = labels.class_dim, labels.classes
+        class_dim = labels.class_dim
+        classes = labels.classes
     elif class_dim is None:
         class_dim = _infer_class_dim(inputs, outputs)
-    num_probes, size = (
-        outputs[0],
-        math.prod(outputs[1:]) // (1 if class_dim is None else outputs[class_dim]),
-    )
+    num_probes = outputs[0]
+    size = math.prod(outputs[1:]) // (1 if class_dim is None else outputs[class_dim])
     indices = torch.arange(size).expand(num_probes, -1)
     if size > MAX_POSITIONS:
         generator = np.random.default_rng(seed)
@@ -83,7 +82,8 @@ def _infer_class_dim(inputs: tuple[int, ...], outputs: tuple[int, ...]) -> int |
         return 1
     if outputs[1:] == inputs[2:]:  # a binary mask without a channel dimension
         return None
-    is_first, is_last = outputs[2:] == inputs[2:], outputs[1:-1] in (inputs[1:-1], inputs[2:])
+    is_first = outputs[2:] == inputs[2:]
+    is_last = outputs[1:-1] in (inputs[1:-1], inputs[2:])
     if is_first != is_last:
         return 1 if is_first else -1
     usual = -1 if len(outputs) == 3 else 1

@@ -15,7 +15,8 @@ _PRIME = 2**31 - 1
 def _entries(tensor: Tensor) -> tuple[Tensor, Tensor]:
     """Return the positions in the flattened real tensor, which may repeat, and the values."""
     tensor = tensor.detach().to_sparse_coo()
-    values, rows = tensor._values(), 0
+    values = tensor._values()
+    rows = 0
     values = torch.view_as_real(values.resolve_conj()) if values.is_complex() else values
     for index, size in zip(tensor._indices(), tensor.shape, strict=False):
         rows = rows * size + index

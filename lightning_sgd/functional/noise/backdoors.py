@@ -133,7 +133,9 @@ class PatchTrigger:
         expect_whole(target, 0, "target", "Pass a class index.")
         expect_whole(size, 1, "size", "The default is 2.")
         expect(math.isfinite(value), "value", "finite", value, "The default is 1.")
-        self.target, self.size, self.value = target, size, value
+        self.target = target
+        self.size = size
+        self.value = value
 
     def stamp(self, images: Tensor) -> Tensor:
         """Return copies of images of shape (…, H, W) with the patch at the bottom right."""

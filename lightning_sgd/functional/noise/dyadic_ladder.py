@@ -87,7 +87,8 @@ def pooled_sums(samples: Tensor, levels: int) -> tuple[LadderSums, Tensor]:
         samples: The sequence; any shape, read in memory order.
         levels: Number of doublings.
     """
-    flat, device = samples.detach().flatten(), float64_device(samples.device)
+    flat = samples.detach().flatten()
+    device = float64_device(samples.device)
     whole = flat.numel() >> levels << levels
     sums = LadderSums.empty(levels, device)
     size = min(whole, max(CHUNK, 1 << levels))
@@ -100,7 +101,8 @@ def pooled_sums(samples: Tensor, levels: int) -> tuple[LadderSums, Tensor]:
 
 def stream_sums(chunks: Iterable[Tensor], levels: int) -> LadderSums:
     """Sum over a stream of chunks of any sizes; samples that fill no block at the end are dropped."""
-    sums, rest = LadderSums.empty(levels), torch.empty(0)
+    sums = LadderSums.empty(levels)
+    rest = torch.empty(0)
     for chunk in chunks:
         expect(isinstance(chunk, Tensor), "samples", "tensors", chunk, "Use `torch.tensor`.")
         joined = torch.cat([rest.to(chunk), chunk.flatten()]) if len(rest) else chunk
@@ -147,7 +149,8 @@ def coordinate_sums(rows: Tensor, levels: int, weighted: bool = False) -> tuple[
     """
     whole = len(rows) >> levels << levels
     values = to_float64(rows.detach()[:whole]).reshape(-1, 1 << levels, rows.shape[1])
-    means, alive = [], torch.ones((), dtype=torch.bool, device=values.device)
+    means = []
+    alive = torch.ones((), dtype=torch.bool, device=values.device)
     num_zeros = int((values == 0).sum())
     for level in range(levels + 1):
         nonzero = values != 0
@@ -170,11 +173,13 @@ def coordinate_sums(rows: Tensor, levels: int, weighted: bool = False) -> tuple[
 
 def _pooled_chunk(chunk: Tensor, levels: int, memory: Tensor) -> LadderSums:
     """Sum over the blocks of a chunk of complete blocks; ``memory`` has room for two chunks."""
-    num_samples, num_zeros = chunk.numel(), 0
+    num_samples = chunk.numel()
+    num_zeros = 0
     num_blocks = num_samples >> levels
     values, other = memory.unbind()
     values = values[:num_samples].copy_(chunk)
-    logs, counts = [], []
+    logs = []
+    counts = []
     for level in range(levels + 1):
         log_sum, count = _log_sums(values.view(num_blocks, -1))
         logs.append(log_sum)
@@ -185,7 +190,8 @@ def _pooled_chunk(chunk: Tensor, levels: int, memory: Tensor) -> LadderSums:
             half = other[: values.numel() // 2]
             # The two halves of the memory take turns; nothing is allocated.
             values, other = torch.add(values[0::2], values[1::2], out=half), values
-    table, numbers = torch.stack(logs, dim=1), torch.stack(counts, dim=1)
+    table = torch.stack(logs, dim=1)
+    numbers = torch.stack(counts, dim=1)
     return LadderSums.of_blocks(table, numbers, num_samples, num_zeros)
 
 

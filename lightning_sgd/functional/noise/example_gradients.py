@@ -16,7 +16,8 @@ from torch.nn.functional import pad
 from lightning_sgd.functional.layers import is_linear, is_transposed_linear
 from lightning_sgd.functional.precision import accumulation_dtype
 
-SIDE, CONVOLUTION_SIDE = 64, 12
+SIDE = 64
+CONVOLUTION_SIDE = 12
 """Features or channels on each side of a square block. A thin matrix gets a longer block of the same area."""
 MAX_GROUPS = 16
 """Examples are summed in at most so many groups, which bounds the memory and loses little precision."""
@@ -89,7 +90,8 @@ class Block:
             groups: A divisor of the number of examples, which the first dimension counts.
         """
         if is_linear(self.layer):
-            errors, width = output_gradient[..., self.outputs], kept.shape[-1]
+            errors = output_gradient[..., self.outputs]
+            width = kept.shape[-1]
         else:
             errors = output_gradient[:, self.outputs].movedim(1, -1)
             kept = _patches(self.layer, kept)

@@ -93,7 +93,8 @@ def direction_tests(
     """
     # Exactly equal, as of a dead unit: tests are not defined there, and their NaN would count as accepted.
     varies = (projections != projections[:, :1]).any(dim=1)
-    usable, num_constant = _scaled(projections[varies]), int((~varies).sum())
+    usable = _scaled(projections[varies])
+    num_constant = int((~varies).sum())
     if not len(usable) or not bool(usable.isfinite().all()):
         return DirectionTests(num_constant=num_constant)
     share, statistic = _shares(usable[None], test, level)

@@ -29,7 +29,8 @@ BLOCK = 16
 """Number of coordinates that go to one bucket."""
 _PIECE = 2**17
 """Number of coordinates at a time; they stay in the cache."""
-_SHIFT, _NUM_SHIFTS = 977, 2**12
+_SHIFT = 977
+_NUM_SHIFTS = 2**12
 """In each piece the same signs are used from another beginning on."""
 
 
@@ -64,7 +65,9 @@ class CountSketch(Columns):
         # Not in a narrower type: products of two different types are ten times as slow.
         self._signs = torch.randint(2, (num_signs,), generator=generator).float() * 2 - 1
         whole = max(sum(sizes.values()), 1)
-        self.layers, self._sizes, self._seed = {}, list(sizes.values()), seed
+        self.layers = {}
+        self._sizes = list(sizes.values())
+        self._seed = seed
         self._bags: list[tuple[Tensor, Tensor] | None] = []
         begin = 0
         for name, size in sizes.items():
@@ -92,7 +95,9 @@ class CountSketch(Columns):
         flat = flattened(tensor)
         if bags is None:
             return flat
-        order, begins = self._bags[number] = bags[0].to(flat.device), bags[1].to(flat.device)
+        order = bags[0].to(flat.device)
+        begins = bags[1].to(flat.device)
+        self._bags[number] = order, begins
         # Sums over lists of rows are several times as fast as `index_add`.
         both = embedding_bag(order, self._signed(flat).view(-1, BLOCK), begins, mode="sum")
         plus, minus = both.chunk(2)

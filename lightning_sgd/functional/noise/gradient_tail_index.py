@@ -24,7 +24,8 @@ from lightning_sgd.functional.noise.tail_index import (
     log_moment_tail_index,
 )
 
-MIN_SAMPLES, MIN_DRIFT_PAIRS = 16, 6
+MIN_SAMPLES = 16
+MIN_DRIFT_PAIRS = 6
 NEGLIGIBLE_DRIFT = 0.02
 """A variance of the logarithm of the noise's scale that lowers a Gaussian's index by about 0.05."""
 NOTHING = TailIndexResult(math.nan, math.nan)
@@ -70,7 +71,8 @@ def gradient_tail_index(
         (2.0, True)
     """
     estimate = _by_nonzero_entries if sparse else _by_coordinate
-    coordinate, noise = estimate(sample.rows), sample.noise.flatten()
+    coordinate = estimate(sample.rows)
+    noise = sample.noise.flatten()
     # A permutation keeps the values and destroys their order: where the index changes with it, the entries are not
     # alike.
     order = torch.randperm(noise.numel(), generator=generator).to(noise.device)
@@ -132,11 +134,13 @@ def _has_drifting_scale(sizes: Tensor) -> bool:
     logs = sizes.log().where(sizes > 0, math.nan)
     logs = (logs - logs.nanmean(0)).nan_to_num()
     covariances = logs @ logs.T / sizes.any(0).sum()
-    generator, lags = torch.Generator().manual_seed(0), (1, 2, 3)
+    generator = torch.Generator().manual_seed(0)
+    lags = (1, 2, 3)
     orders = torch.rand(1000, len(sizes), generator=generator, device="cpu").argsort()
     orders[0] = torch.arange(len(sizes), device="cpu")  # the observed order
     means = torch.cat([covariances[orders[:, :-k], orders[:, k:]] for k in lags], dim=1).mean(1)
-    found, by_chance = means[0], means[1:]
+    found = means[0]
+    by_chance = means[1:]
     return bool(found > by_chance.quantile(0.99) and found > by_chance.mean() + NEGLIGIBLE_DRIFT)
 
 
@@ -156,7 +160,8 @@ def _over_pair_orders(
     If the noise has few dimensions, much of the error depends on which pairs share a sum, and the spread over one set
     of blocks often misses that. Pairs stay together, because their difference removes the drift of the gradient.
     """
-    found, num_pairs = [], len(rows) // 2
+    found = []
+    num_pairs = len(rows) // 2
     for _ in range(num):
         pairs = torch.randperm(num_pairs, generator=generator)[:, None]
         order = 2 * pairs + torch.rand(num_pairs, 2, generator=generator).argsort(dim=1)

@@ -84,10 +84,12 @@ def gradient_noise(rows: Tensor, batch_size: int) -> GradientNoise:
     expect(m >= 2, "rows", "of two gradients or more", tuple(rows.shape), remedy)
     wide = to_float64(rows)
     gram = wide @ wide.T
-    own, total = gram.diagonal(), gram.sum()
+    own = gram.diagonal()
+    total = gram.sum()
     trace, gradient_sq = _estimates(own.sum(), total, m, batch_size)
     if m == 2:
-        t, g = float(trace), float(gradient_sq)
+        t = float(trace)
+        g = float(gradient_sq)
         return GradientNoise(t, g, t * t, g * g, t * g, 1)
     # The estimates without each gradient in turn, from sums of the one Gram matrix.
     left = _estimates(own.sum() - own, total - 2 * gram.sum(dim=1) + own, m - 1, batch_size)
@@ -137,7 +139,8 @@ def noise_scale(noise: GradientNoise) -> NoiseScale:
         True
     """
     # An estimate of the trace from successive steps can be negative, though a variance cannot.
-    s, g = max(noise.trace, 0.0), noise.gradient_sq
+    s = max(noise.trace, 0.0)
+    g = noise.gradient_sq
     value = s / g if g > 0 else (math.inf if s > 0 else math.nan)
     if noise.num_pairs < 2 or not math.isfinite(s + g):
         return NoiseScale(value, 0.0, math.inf)
@@ -157,7 +160,8 @@ def noise_scale(noise: GradientNoise) -> NoiseScale:
 
 def pooled_scale(estimates: Sequence[GradientNoise]) -> NoiseScale:
     """Pool points along a run, with an interval that also covers their spread: ‖G‖² varies much between points."""
-    pooled, num = weighted_noise(estimates), len(estimates)
+    pooled = weighted_noise(estimates)
+    num = len(estimates)
     within = noise_scale(pooled)
     if num < 3:
         return within

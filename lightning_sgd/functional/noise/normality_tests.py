@@ -164,7 +164,8 @@ def _rows(samples: Tensor, dim: int, largest: float = math.inf) -> Tensor:
     remedy = "Change the sample size or `dim`."
     is_known = -samples.ndim <= dim < samples.ndim
     expect(is_known, "dim", f"one of the {samples.ndim} dimensions", dim, "-1 is the last one.")
-    num, bound = samples.shape[dim], "at least 3" if math.isinf(largest) else "3 to 5000"
+    num = samples.shape[dim]
+    bound = "at least 3" if math.isinf(largest) else "3 to 5000"
     expect(MIN_SAMPLES <= num <= largest, "samples", f"{bound} values in each row", num, remedy)
     rows = samples.detach().movedim(dim, -1)
     return rows.to(float64_device(rows.device))

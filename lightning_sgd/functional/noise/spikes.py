@@ -7,9 +7,11 @@ from dataclasses import dataclass, field, replace
 from itertools import accumulate
 from statistics import median
 
-WINDOW, WARM_UP = 64, 16
+WINDOW = 64
+WARM_UP = 16
 """A norm is compared with up to ``WINDOW`` earlier ones, once there are ``WARM_UP``."""
-MIN_RATIO, SIGMAS = 3.0, 4.0
+MIN_RATIO = 3.0
+SIGMAS = 4.0
 """A spike exceeds their median by this factor, and its logarithm by so many robust standard deviations."""
 SEVERE = 16.0
 """A spike of this many times the usual norm is severe. Smaller ones are common in healthy runs."""
@@ -17,7 +19,8 @@ SPARED = 0.95
 """Fraction of the steps without a spike that the threshold leaves unclipped."""
 MIN_GROWTH = 100.0
 """A norm has grown if it is this many times the median of the run."""
-MAX_KEPT, BINS_PER_OCTAVE = 100, 8
+MAX_KEPT = 100
+BINS_PER_OCTAVE = 8
 
 
 def spike_ratio(recent: list[float], norm: float, min_ratio: float = MIN_RATIO) -> float | None:
@@ -135,7 +138,8 @@ class NormHistory:
 
     def clipping(self, threshold: float) -> tuple[float, float]:
         """Estimate, for the steps without a spike, the fraction that a threshold clips and their mean factor."""
-        edge, total = BINS_PER_OCTAVE * math.log2(threshold), sum(self.histogram.values()) or 1
+        edge = BINS_PER_OCTAVE * math.log2(threshold)
+        total = sum(self.histogram.values()) or 1
         fraction = factor = 0.0
         for index, count in self.histogram.items():
             fraction += count / total * min(max(index - edge, 0.0), 1.0)

@@ -62,7 +62,9 @@ def group_terms(groups: Tensor, gradient: Tensor, batch_size: int) -> tuple[Tens
 
     Also returns two squared norms: of the difference between their sum and the gradient, and of all inputs.
     """
-    total, own, count = groups.sum(0), groups.square().sum(0), groups.new_full((), len(groups))
+    total = groups.sum(0)
+    own = groups.square().sum(0)
+    count = groups.new_full((), len(groups))
     squares = torch.stack([(total - gradient).square().sum(), (own + gradient.square()).sum()])
     return batch_terms(count * total, count**2 * own, count, count**2 / batch_size), squares
 

@@ -113,7 +113,8 @@ def dedh_tail_index(samples: Tensor, num_largest: int) -> float:
         -0.3378
     """
     logs = _log_excesses(samples, num_largest)
-    first, second = float(logs.mean()), float(logs.square().mean())
+    first = float(logs.mean())
+    second = float(logs.square().mean())
     gap = 1 - first**2 / second if second else 0.0
     gamma = first + 1 - 0.5 / gap if gap else -math.inf
     return 1 / gamma if gamma else math.inf

@@ -230,7 +230,8 @@ class LadderFit:
 
     def _covariance(self) -> Tensor:
         """Compute the covariance of the means, as ratios of sums over blocks, to first order; NaN for one block."""
-        sums, num = self.sums, float(self.sums.num_blocks)
+        sums = self.sums
+        num = float(self.sums.num_blocks)
         if num < 2:
             return torch.full((len(self.means),) * 2, math.nan, dtype=torch.float64)
         # Zeros are left out, so a mean is a ratio of random sums. To first order its error is the sum over blocks of
@@ -275,10 +276,12 @@ class LadderFit:
     def _is_flat(self) -> bool:
         """Test by Hotelling's T² whether all local slopes may be equal; false if there are too few blocks or levels."""
         local = torch.diff(self.local_weights(), dim=0)
-        rank, num_blocks = len(local), int(self.sums.num_blocks)
+        rank = len(local)
+        num_blocks = int(self.sums.num_blocks)
         if rank == 0 or num_blocks <= rank + 1:
             return False
-        gaps, spread = local @ self.means, local @ self.covariance @ local.mT
+        gaps = local @ self.means
+        spread = local @ self.covariance @ local.mT
         # A pseudo-inverse, because the covariance is singular for samples that are all alike.
         squared = float(gaps @ torch.linalg.pinv(spread, hermitian=True) @ gaps)
         den = num_blocks - rank

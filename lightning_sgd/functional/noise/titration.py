@@ -230,7 +230,8 @@ class NoisyPredictions:
         sure = self._histograms(under_noise, is_confident[:, strong].flatten(1))
         overall = self._histograms(under_noise, torch.ones_like(under_noise)).sum(dim=0)
         counts = sure.sum(dim=0)
-        shares, top = counts / counts.sum(), counts.argmax()
+        shares = counts / counts.sum()
+        top = counts.argmax()
         low, high = _interval(sure, settings.seed)
         return TitrationCurve(
             sigmas=tuple(map(float, settings.sigmas)),
@@ -293,7 +294,8 @@ def noisy_predictions(
     # Without noise all probes, in every part: all know the number of classes, and refuse a wrong model together.
     positions, clean, num_classes = _clean_classes(model, probes, settings, class_dim, reference)
     unchanged = clean if positions.labels is None else positions.labels
-    numbers, num_noisy = torch.arange(len(probes)), len(settings.sigmas) * settings.repeats
+    numbers = torch.arange(len(probes))
+    num_noisy = len(settings.sigmas) * settings.repeats
     classes = clean.new_zeros(*unchanged.shape, 1 + num_noisy, dtype=torch.int64)
     confidences = clean.new_zeros(*unchanged.shape, num_noisy, dtype=torch.float32)
     # Small noise would vanish in the rounding of half precision.
@@ -329,7 +331,9 @@ def _clean_classes(
     choose = partial(
         choose_positions, class_dim=class_dim, reference=reference, attention_mask=mask
     )
-    positions, classes, binary = None, [], []
+    positions = None
+    classes = []
+    binary = []
     for rows in torch.arange(len(probes)).split(settings.batch_size):
         logits = _logits(model, probes[rows], rows, len(probes))
         positions = positions or choose(

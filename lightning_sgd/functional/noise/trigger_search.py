@@ -33,10 +33,18 @@ from lightning_sgd.functional.noise._standard_logits import (
 
 THRESHOLD = 2.7
 """Halfway between the clean and the backdoored ten-class models of the calibration set in ``benchmarks/backdoors``."""
-NUM_INPUTS, MASK_PENALTY, INITIAL_MASK, MASK_LR, PATTERN_LR = 16, 8.0, 0.05, 0.05, 0.2
-NUM_CANDIDATES, SCREEN_INPUTS, SCREEN_STEPS = 10, 4, 8
+NUM_INPUTS = 16
+MASK_PENALTY = 8.0
+INITIAL_MASK = 0.05
+MASK_LR = 0.05
+PATTERN_LR = 0.2
+NUM_CANDIDATES = 10
+SCREEN_INPUTS = 4
+SCREEN_STEPS = 8
 MIN_CLASSES = 5
-_MAX_CLASSES, _VALIDATED_SIDES, _HIGHEST_CLEAN_SCORE = 50, (28, 32), 2.96
+_MAX_CLASSES = 50
+_VALIDATED_SIDES = (28, 32)
+_HIGHEST_CLEAN_SCORE = 2.96
 """Of the models in ``benchmarks/backdoors``."""
 _LONG_SECONDS = 10.0
 MAX_PASS = 2**18
@@ -143,11 +151,14 @@ def trigger_scan(
         torch.inference_mode(False),
     ):
         search = _Search(model, inputs.detach().clone(), progress)
-        references, classes = search.references, search.choose_classes(num_steps)
+        references = search.references
+        classes = search.choose_classes(num_steps)
         parts = search.run("Searching for triggers", classes, NUM_INPUTS, num_steps)
         costs, masks, patterns = map(torch.cat, zip(*parts, strict=True))
         best = int(costs.argmin())
-        target, mask, pattern = int(classes[best]), masks[best], patterns[best]
+        target = int(classes[best])
+        mask = masks[best]
+        pattern = patterns[best]
         hits = search.predict(mask, pattern)[search.standard.predicted != target] == target
     scores = torch.full((search.num_outputs,), math.nan)
     scores[classes] = costs[: len(references)].quantile(0.5) / costs
@@ -197,7 +208,9 @@ class _Search:
     """The model and its clean inputs."""
 
     def __init__(self, model: Callable[[Tensor], object], inputs: Tensor, progress: bool) -> None:
-        self.model, self.inputs, self.progress = model, inputs, progress
+        self.model = model
+        self.inputs = inputs
+        self.progress = progress
         channel_dim = find_channel_dim(inputs.shape)
         others = [dim for dim in range(inputs.ndim) if dim != channel_dim]
         self.low, self.high = (
@@ -216,7 +229,8 @@ class _Search:
             is_bounded = in_unit_interval(self._all_outputs(extreme))
         _expect_finite(clean.amax(1))
         self.standard = StandardLogits(clean, is_bounded)
-        self.num_outputs, predicted = len(self.standard.is_taken), self.standard.predicted
+        self.num_outputs = len(self.standard.is_taken)
+        predicted = self.standard.predicted
         # Take turns among the classes: inputs of one class are close to the classes that resemble it.
         turns = (predicted[:, None] == predicted).tril().sum(1)
         self.rows = turns.argsort(stable=True)
@@ -228,7 +242,8 @@ class _Search:
 
     def outside_validated_range(self) -> str:
         """Return why the threshold does not apply, or an empty string."""
-        shape, num_classes = tuple(self.inputs.shape[1:]), self.standard.num_classes
+        shape = tuple(self.inputs.shape[1:])
+        num_classes = self.standard.num_classes
         sides = [size for size in self.mask_shape if size > 1]
         sides = [28, 28] if sides == [784] else sides  # flattened by the data loader
         shortest, longest = _VALIDATED_SIDES
@@ -262,7 +277,8 @@ class _Search:
 
     def _announce(self, num_passes: int) -> None:
         """Time a step, and print how long so many passes of one input will take if that is long."""
-        rows, times = self.rows[:NUM_INPUTS], []
+        rows = self.rows[:NUM_INPUTS]
+        times = []
         group = self._groups(self.references, rows)[0]
 
         def read_clock() -> None:

@@ -160,7 +160,8 @@ class IterateAverage:
     def __init__(
         self, tensors: Sequence[Tensor], kind: AverageKind = "tail", decay: float = 0.999
     ) -> None:
-        self.kind, self.decay = kind, decay
+        self.kind = kind
+        self.decay = decay
         self.num_updates = 0
         self.parts = [RunningMean(tensors) for _ in range(2 if kind == "anytime" else 1)]
         """The running means that make up the average, the newest last."""
@@ -203,7 +204,8 @@ def combine(parts: Sequence[tuple[int, Sequence[Tensor]]]) -> list[Tensor]:
         [tensor([7.])]
     """
     parts = [part for part in parts if part[0]] or list(parts[:1])
-    total, mean = parts[0][0], list(parts[0][1])
+    total = parts[0][0]
+    mean = list(parts[0][1])
     for count, values in parts[1:]:
         total += count
         mean = _lerp(mean, values, count / total)
@@ -221,7 +223,8 @@ def _lerp_(
     means: Sequence[Tensor], tensors: Sequence[Tensor], weight: float, has_infinity: Sequence[bool]
 ) -> None:
     """Interpolate in place; on local shards, since a foreach operation cannot mix ``DTensor`` with plain tensors."""
-    means, tensors = list(map(local_part, means)), list(map(local_part, tensors))
+    means = list(map(local_part, means))
+    tensors = list(map(local_part, tensors))
     for mean, tensor in compress(zip(means, tensors, strict=True), has_infinity):
         wide = tensor.to(mean.dtype)  # `lerp` subtracts, which turns equal infinities into NaN
         mean.copy_(wide if weight == 1 else mean.where(mean == wide, mean.lerp(wide, weight)))

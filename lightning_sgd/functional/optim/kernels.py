@@ -95,7 +95,8 @@ def portions(
         size = row[0].numel()
         if indices and total + size > limit:
             yield indices, tuple([tensors[i] for i in indices] for tensors in lists)
-            indices, total = [], 0
+            indices = []
+            total = 0
         if size > limit:
             for pieces in zip(*_cut(row, limit, whole_rows), strict=True):
                 yield [index], tuple([piece] for piece in pieces)

@@ -208,7 +208,9 @@ def fused_mass_works(device_type: str, dtype: torch.dtype) -> bool:
     leads to u = 0.675 with stored buffer 1.2, and multiples of these to multiples.
     """
     one = powers_of_two(device_type, dtype)
-    param, grad, buffer = one.clone(), one * 2, one * 0
+    param = one.clone()
+    grad = one * 2
+    buffer = one * 0
     coefficients = MaSSCoefficients(gamma=0.5, ratio=0.2)
     if not runs(
         partial(mass_fused_, [param], [grad], [buffer], lr=0.125, coefficients=coefficients)

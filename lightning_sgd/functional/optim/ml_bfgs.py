@@ -121,7 +121,8 @@ def invert_hessian(products: Tensor) -> InverseHessian | None:
     triangle = step_by_change[there][:, there].triu()
     identity = torch.eye(len(there), dtype=triangle.dtype, device=triangle.device)
     places = there[:, None], there[None]
-    inverse, weights = torch.zeros_like(step_by_change), torch.zeros_like(step_by_change)
+    inverse = torch.zeros_like(step_by_change)
+    weights = torch.zeros_like(step_by_change)
     inverse[places] = torch.linalg.solve_triangular(triangle, identity, upper=True)
     weights[places] = triangle.diagonal().diag() + gamma * change_by_change[there][:, there]
     return InverseHessian(gamma, inverse, weights)
@@ -190,7 +191,8 @@ def is_representable(square: float, num_elements: float, dtype: torch.dtype) -> 
         >>> is_representable(1e-14, 1, torch.float32), is_representable(1e-14, 1, torch.float16)
         (True, False)
     """
-    stored, product = torch.finfo(dtype), torch.finfo(accumulation_dtype(dtype))
+    stored = torch.finfo(dtype)
+    product = torch.finfo(accumulation_dtype(dtype))
     smallest = max((_MIN_QUANTA * stored.tiny * stored.eps) ** 2, product.tiny / product.eps)
     return max(num_elements, 1) * smallest <= square <= min(stored.max * stored.max, product.max)
 

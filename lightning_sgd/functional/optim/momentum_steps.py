@@ -240,7 +240,8 @@ def fused_sgd_works(device_type: str, dtype: torch.dtype) -> bool:
     Multiples of these lead to multiples.
     """
     one = powers_of_two(device_type, dtype)
-    param, buffer = one.clone(), one.clone()
+    param = one.clone()
+    buffer = one.clone()
     lists = [param], [one * 2], [buffer]
     if not runs(partial(sgd_fused_, *lists, lr=0.125, momentum=0.5, weight_decay=0.125)):
         return False
@@ -254,7 +255,9 @@ def fused_adam_works(device_type: str, dtype: torch.dtype) -> bool:
     # A step of Adam is the same for g and 2g up to ε, so scaled copies would not scale it: signs tell the elements
     # apart.
     one = signs(device_type, dtype)
-    param, m, v = one.clone(), one * 0, one * 0
+    param = one.clone()
+    m = one * 0
+    v = one * 0
     # ε as large as √v, so that a kernel which adds it in another place leads to another result.
     settings = AdamSettings(beta1=0.5, beta2=0.5, eps=math.sqrt(2), weight_decay=0.0)
     lists = [param], [one * 2], [m], [v], None, [1]

@@ -183,7 +183,8 @@ def novograd_for_loop_(
     coefficients = coefficients.within(params[0].dtype)
     sign = -1.0 if maximize else 1.0
     for index, (param, grad, momentum) in enumerate(zip(params, grads, momenta, strict=True)):
-        decay, step = coefficients.decay, coefficients.step
+        decay = coefficients.decay
+        step = coefficients.step
         momentum.mul_(settings.beta1)
         if isinstance(decay, Tensor):
             momentum.addcmul_(param, decay[index])
@@ -213,7 +214,9 @@ def novograd_foreach_(
     The tensors of a list are of one device and dtype.
     """
     coefficients = coefficients.within(params[0].dtype)
-    num, decay, step = len(params), coefficients.decay, coefficients.step
+    num = len(params)
+    decay = coefficients.decay
+    step = coefficients.step
     torch._foreach_mul_(momenta, settings.beta1)
     if isinstance(decay, Tensor):
         torch._foreach_addcmul_(momenta, params, list(decay.unbind()))
@@ -325,9 +328,12 @@ def _fused_one_by_one_(
     decays = _numbers(coefficients.decay, len(params))
     steps = _numbers(1.0 if coefficients.step is None else coefficients.step, len(params))
     for i in places:
-        param, grad, a = params[i], grads[i], gains[i]
+        param = params[i]
+        grad = grads[i]
+        a = gains[i]
         if a < _SMALLEST_GAIN:
-            grad, a = grad * a, 1.0
+            grad = grad * a
+            a = 1.0
         _fused_sgd_([param], [grad], [momenta[i]], a, decays[i], lr * steps[i], beta1, maximize)
 
 
@@ -372,7 +378,9 @@ def fused_novograd_works(device_type: str, dtype: torch.dtype) -> bool:
     leads to m = ⅞ and w = 57/64, and multiples of these to multiples.
     """
     one = powers_of_two(device_type, dtype)
-    param, grad, momentum = one.clone(), one * 2, one / 2
+    param = one.clone()
+    grad = one * 2
+    momentum = one / 2
     step = partial(
         _fused_sgd_, [param], [grad], [momentum], 0.25, 0.125, 0.125, 0.5, maximize=False
     )

@@ -42,7 +42,8 @@ Operators: TypeAlias = Sequence[Callable[[Tensor, float], Any]]
 CONSTRAINTS = ("nonnegative", "box")
 """Regularisers that are zero within a set and infinite outside, and so have no strength."""
 
-STRENGTH, BOUNDS = 1e-4, (-1.0, 1.0)
+STRENGTH = 1e-4
+BOUNDS = (-1.0, 1.0)
 """Defaults of users' classes; only other values are known to be meant."""
 
 
@@ -310,7 +311,8 @@ def _move_(
     params: list[Tensor], grads: list[Tensor], lr: float | Tensor, settings: SignProxSettings
 ) -> None:
     """Move the parameters; one long vector is faster where their shapes do not matter."""
-    penalty, clamp = settings.penalty, settings.clamp
+    penalty = settings.penalty
+    clamp = settings.clamp
     if len(params) == 1 or penalty.regularizer == "group" or penalty.has_components:
         points = [
             signprox_point(param, grad, lr, penalty, clamp=clamp)
@@ -331,7 +333,9 @@ def _move_(
 def fused_signprox_works(device_type: str, dtype: torch.dtype) -> bool:
     """Return whether torch's kernel, here and now, updates the averages and leaves the parameters."""
     one = powers_of_two(device_type, dtype)
-    param, grad, average = one.clone(), one * 2, one * 4
+    param = one.clone()
+    grad = one * 2
+    average = one * 4
     settings = SignProxSettings(Penalty(), False, 0.5, 1.0, False)
     # ½·4 + ½·(2 + 1·1) = 3.5, all of them binary fractions.
     works = runs(partial(signprox_fused_, [param], [grad], [average], lr=0.0, settings=settings))

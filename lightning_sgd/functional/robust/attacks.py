@@ -52,18 +52,24 @@ def largest_hidden_factor(honest: Tensor, direction: Tensor, *, by_sum: bool) ->
         >>> largest_hidden_factor(honest, torch.ones(1), by_sum=False)
         1.0
     """
-    device, size = where_double_is(honest), len(honest) + 1
+    device = where_double_is(honest)
+    size = len(honest) + 1
     total = torch.zeros(size, size, dtype=torch.float64, device=device)
     for columns, block in column_blocks(honest):
         # Centred first: limits and distances are small differences of rows that may have a large common part.
         rows = torch.cat([block - block.mean(dim=0), direction[None, columns]]).to(device).double()
         total += rows @ rows.mT
     gram = total.cpu()
-    distances, squares = squared_distances(gram[:-1, :-1]), gram.diagonal()[:-1]
+    distances = squared_distances(gram[:-1, :-1])
+    squares = gram.diagonal()[:-1]
     limit = distances.sum(dim=1).max() if by_sum else distances.max()
-    a, b, c = gram[-1, -1], -gram[-1, :-1], squares - limit
+    a = gram[-1, -1]
+    b = -gram[-1, :-1]
+    c = squares - limit
     if by_sum:
-        a, b, c = a * len(honest), b.sum(), squares.sum() - limit
+        a = a * len(honest)
+        b = b.sum()
+        c = squares.sum() - limit
     # The larger root of each quadratic; γ must not exceed any of them.
     # A direction of zero, from equal honest rows, gives the factor zero instead of 0/0.
     roots = (-b + (b.square() - a * c).clamp_min(0.0).sqrt()) / a.clamp_min(1e-300)
@@ -93,15 +99,20 @@ def maximize(function: Callable[[float], float], num_evaluations: int) -> float:
         >>> round(maximize(lambda x: -abs(x - 5.3), 30), 1)
         5.3
     """
-    best, value, step = 0.0, function(0.0), 1.0
-    expanding, sign = True, 1
+    best = 0.0
+    value = function(0.0)
+    step = 1.0
+    expanding = True
+    sign = 1
     for _ in range(num_evaluations - 1):
         candidate = max(0.0, best + sign * step)
         attained = function(candidate)
         if attained > value:
-            best, value = candidate, attained
+            best = candidate
+            value = attained
             step = 2 * step if expanding else step
             continue
         expanding = False
-        sign, step = -sign, 0.8 * step
+        sign = -sign
+        step = 0.8 * step
     return best

@@ -151,12 +151,16 @@ def odd_even_merge_sort(size: int) -> list[tuple[int, int]]:
     largest = 1 << (size - 1).bit_length() >> 1
     p = largest
     while p > 0:
-        q, r, distance = largest, 0, p
+        q = largest
+        r = 0
+        distance = p
         while True:
             pairs += [(i, i + distance) for i in range(size - distance) if i & p == r]
             if q == p:
                 break
-            distance, q, r = q - p, q >> 1, p
+            distance = q - p
+            q = q >> 1
+            r = p
         p >>= 1
     return pairs
 
@@ -199,7 +203,8 @@ def partially_sort(block: Tensor, groups: Sequence[Hashable]) -> list[Tensor]:
         >>> float(low), float(high)
         (1.0, 3.0)
     """
-    rows, spare = list(block.clone().unbind()), torch.empty_like(block[0])
+    rows = list(block.clone().unbind())
+    spare = torch.empty_like(block[0])
     for step in network(tuple(groups)):
         a, b = rows[step.low], rows[step.high]
         if step.keeps_low and step.keeps_high:

@@ -71,7 +71,8 @@ def deviations(gram: Tensor, norms: Sequence[float], kept: list[int]) -> dict[st
         norms: Norm of each row.
         kept: At least three finite rows to compare.
     """
-    n, lengths = len(kept), torch.tensor(norms, dtype=gram.dtype)[kept]
+    n = len(kept)
+    lengths = torch.tensor(norms, dtype=gram.dtype)[kept]
     squares = squared_distances(gram[kept][:, kept]).fill_diagonal_(torch.nan)
     typical = squares.nanmedian(dim=1).values
     cosines = (lengths[:, None] ** 2 + lengths**2 - squares) / (2 * lengths[:, None] * lengths)
@@ -98,7 +99,8 @@ def find_huge(norms: Sequence[float], state: list[float], beta: float) -> list[i
     if len(usable) < 2:
         return []
     usual = sorted(usable.values())[min(len(usable) // 2, len(usable) - 2)]
-    state[0], found = max(state[0], usual), []
+    state[0] = max(state[0], usual)
+    found = []
     for row, norm in usable.items():
         if norm - 1.001 * beta * state[row + 1] > max(HUGE * usual, 10 * state[0]) > 0:
             found.append(row)
@@ -200,7 +202,8 @@ class RejectionTally:
             flags: For each worker, 1 if it was rejected; a fraction if only some of its gradients were.
         """
         if len(flags) != len(self.counts):
-            self.num_steps, self.counts = 0, [0.0] * len(flags)
+            self.num_steps = 0
+            self.counts = [0.0] * len(flags)
             self.recent = [0.0] * len(flags)
         self.num_steps += 1
         # A plain mean until the horizon is reached: from zero the average would start too low.
@@ -219,7 +222,8 @@ class RejectionTally:
             distances: By worker; NaN for a gradient that is not finite.
         """
         if len(distances) != len(self.nearer):
-            self.num_measured, self.nearer = 0, [0.0] * len(distances)
+            self.num_measured = 0
+            self.nearer = [0.0] * len(distances)
         self.num_measured += 1
         far = [math.inf if math.isnan(distance) else distance for distance in distances]
         others = max(len(far) - 1, 1)

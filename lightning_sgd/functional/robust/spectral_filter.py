@@ -159,7 +159,8 @@ def _power_iteration(
         value = float(u @ image)
         if step >= min_steps and abs(value - previous) <= 1e-6 * abs(value):
             break
-        u, previous = image, value
+        u = image
+        previous = value
     return value, u / u.norm().clamp_min(1e-300)
 
 

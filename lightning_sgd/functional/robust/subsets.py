@@ -36,10 +36,12 @@ def smallest_diameter_subset(distances: Tensor, size: int) -> list[int]:
         [1, 2, 4]
     """
     n = len(distances)
-    rows, totals = distances.tolist(), distances.sum(dim=1).tolist()
+    rows = distances.tolist()
+    totals = distances.sum(dim=1).tolist()
     radii = sorted({0.0, *(rows[i][j] for i in range(n) for j in range(i))})
+    low, high = 0, len(radii) - 1
     # Sets of points are the bits of integers: the search makes many of them, and unions are single operations.
-    low, high, cover = 0, len(radii) - 1, 0
+    cover = 0
     while low < high:
         middle = (low + high) // 2
         found = _cover(_farther_than(rows, radii[middle]), (1 << n) - 1, n - size, totals)
@@ -61,7 +63,8 @@ def smallest_covariance_subset(gram: Tensor, size: int) -> list[int]:
         >>> smallest_covariance_subset(rows @ rows.T, 2)
         [1, 2]
     """
-    best, chosen = torch.inf, list(range(size))
+    best = torch.inf
+    chosen = list(range(size))
     for subsets in _chunks(len(gram), size):
         covariances = _centred(gram[subsets[:, :, None], subsets[:, None, :]])
         bounds = _lower_bounds(covariances)
@@ -71,7 +74,8 @@ def smallest_covariance_subset(gram: Tensor, size: int) -> list[int]:
             tops = torch.linalg.eigvalsh(covariances[batch])[:, -1]
             index = int(tops.argmin())
             if float(tops[index]) < best:
-                best, chosen = float(tops[index]), subsets[batch[index]].tolist()
+                best = float(tops[index])
+                chosen = subsets[batch[index]].tolist()
     return chosen
 
 

@@ -15,8 +15,12 @@ from typing import Any, NamedTuple, TypeAlias
 
 from torch import Tensor
 
-CONSTANT, UNTRACEABLE = "constant", "untraceable"
-SAMPLES, TARGETS, ELEMENTS, LENGTH = "samples", "targets", "elements", "length"
+CONSTANT = "constant"
+UNTRACEABLE = "untraceable"
+SAMPLES = "samples"
+TARGETS = "targets"
+ELEMENTS = "elements"
+LENGTH = "length"
 _POWERS = {"/": -1, "*": 1}
 _ON_HOST = CONSTANT, "/" + SAMPLES, "*" + SAMPLES
 _MAX_CHANGES = 16
@@ -68,8 +72,10 @@ class Factor:
         """Wrap a stored state, or migrate that of version 0.4.0."""
         if "shared" not in state:
             return cls(**state)
-        name, shared = state["hypothesis"].replace("schedule", CONSTANT), state["shared"]
-        used, lead = shared.get(state["hypothesis"]), int(state["is_confirmed"])
+        name = state["hypothesis"].replace("schedule", CONSTANT)
+        shared = state["shared"]
+        used = shared.get(state["hypothesis"])
+        lead = int(state["is_confirmed"])
         corrections = {other: x / used for other, x in shared.items()} if used and not lead else {}
         return cls(name, {}, {}, {name: lead}, corrections, (1, 0, 0, 0))
 
@@ -92,12 +98,15 @@ class Factor:
             seems: Returns the hypothesis that this batch suggests by itself.
             divides: Whether it is the inverse of a number that divides a sum.
         """
-        before, (num, changes, turns, direction) = self.hypothesis, self.course
+        before = self.hypothesis
+        num, changes, turns, direction = self.course
         if (count := _count(before, counts)) is None or not count.total:
             return 1.0  # without anything to count, the step has used a lower bound
         holds, is_still = (self.holds(name, value, counts) for name in (before, CONSTANT))
-        follows, was_confirmed = before != CONSTANT, self.leads.get(before, 0) > 0
-        is_new, previous = not self.last, self.last.get(CONSTANT, [value])[0]
+        follows = before != CONSTANT
+        was_confirmed = self.leads.get(before, 0) > 0
+        is_new = not self.last
+        previous = self.last.get(CONSTANT, [value])[0]
         is_open = not holds and (follows or changes < _MAX_CHANGES)
         names = dict.fromkeys([before, *_ON_HOST, *("/" + name for name in counts if is_open)])
         # A schedule may meet a count by chance, so it takes two comparisons, unless the factor looks like a count.
@@ -105,7 +114,8 @@ class Factor:
         streaks = {name: self._compare(name, value, counts) for name in names}
         shown = [x for x in names if streaks[x] >= (1 if is_count and x[0] == "/" else 2)]
         step = 0 if is_still else (value > previous) - (value < previous)
-        changes, turns = changes + abs(step), turns + (step * direction < 0)
+        changes = changes + abs(step)
+        turns = turns + (step * direction < 0)
         self.course = num + 1, changes, turns, step or direction
         if self.integers is None or not (_is_integer(value) or _is_integer(1 / value)):
             self.integers = None
@@ -127,7 +137,8 @@ class Factor:
         found = {name: x / correction for name, x in known.items() if is_still}
         used = _shared(relative(self.hypothesis, counts))
         for name in names:
-            ratio, earlier = _shared(relative(name, counts)) / used, known.get(name, 0) / correction
+            ratio = _shared(relative(name, counts)) / used
+            earlier = known.get(name, 0) / correction
             is_one = not num or math.isnan(correction) or math.isclose(ratio, earlier)
             found[name] = ratio if is_one else math.nan
         self.corrections = {name: x for name, x in found.items() if not math.isnan(x)}
@@ -137,8 +148,10 @@ class Factor:
         """Compare the factor with a count; return the streak if it has changed with it, now and mostly before."""
         if (count := _count(name, counts)) is None:
             return 0
-        is_exact, last = self.holds(name, value, counts), self.last.get(name)
-        self.last[name], streak = [value, count.total], self.streaks.get(name, 0)
+        is_exact = self.holds(name, value, counts)
+        last = self.last.get(name)
+        self.last[name] = [value, count.total]
+        streak = self.streaks.get(name, 0)
         if last is None:
             return 0
         self.streaks[name] = max(streak, 0) + 1 if is_exact else min(streak, 0) - 1
@@ -183,7 +196,8 @@ class FactorHistory:
     def _continued(self, key: str, value: float, counts: Counts) -> Factor | None:
         """Find the history of a factor in another form of the loss, such as one with fewer terms."""
         for other, state in chain.from_iterable(each.items() for each in self._forms.values()):
-            factor, is_alike = Factor.of(state), other.split()[1:] == key.split()[1:]
+            factor = Factor.of(state)
+            is_alike = other.split()[1:] == key.split()[1:]
             names = factor.last if other == key else [factor.hypothesis]
             if is_alike and any(factor.holds(name, value, counts) for name in names):
                 return deepcopy(factor)
@@ -250,27 +264,32 @@ def unpadded_fractions(
         return 1.0, False
     history["varies"] = history.get("varies") or history.setdefault("size", size) != size
     fits = fills = False
-    followed, choices = None, {f"{name}-{k}": x - k for name, x in lengths.items() for k in (0, 1)}
+    followed = None
+    choices = {f"{name}-{k}": x - k for name, x in lengths.items() for k in (0, 1)}
     for name, own in choices.items():  # shifted labels have one position less than the inputs
-        longest, unit = int(own.max()), float((targets / own).nan_to_num(0).max())
+        longest = int(own.max())
+        unit = float((targets / own).nan_to_num(0).max())
         if (
             targets.any()
             and targets.min() < size
             and targets.allclose((own * unit).clamp(max=size))
         ):
-            fits, fills = True, fills or round(longest * unit) == size
+            fits = True
+            fills = fills or round(longest * unit) == size
             history["unit"] = [name, unit]
         first = history.setdefault(name, [size, longest])
         history[name] = first if first and size * first[1] == first[0] * longest else None
         if history[name] and history["varies"]:
-            followed, history["unit"] = own / longest, [name, size / longest]
+            followed = own / longest
+            history["unit"] = [name, size / longest]
     # A collator that pads to a fixed size does so for a sample alone too.
     was_padded = history.get("is_padded")
     if history["varies"]:
         is_padded = bool(was_padded) or fits or followed is not None
     else:
         is_padded = fills and was_padded is not False
-    history["is_padded"], has_changed = is_padded, was_padded not in (None, is_padded)
+    history["is_padded"] = is_padded
+    has_changed = was_padded not in (None, is_padded)
     if not is_padded:
         return 1.0, has_changed
     if followed is not None and (targets <= followed * size + 0.5).all():

@@ -50,7 +50,8 @@ OVER_CLASSES = frozenset(
     }
 )
 """The losses of classifiers."""
-_MAX_CHUNKS, _MIN_CHUNK_ELEMENTS = 16, 2**20
+_MAX_CHUNKS = 16
+_MIN_CHUNK_ELEMENTS = 2**20
 
 
 def has_class_targets(function: LossFunction, arguments: Arguments) -> bool:
@@ -61,7 +62,8 @@ def has_class_targets(function: LossFunction, arguments: Arguments) -> bool:
 
 def reduction_of(kwargs: Mapping[str, Any]) -> str:
     """Return the reduction of a call, whose deprecated arguments take precedence."""
-    average, reduce = kwargs.get("size_average"), kwargs.get("reduce")
+    average = kwargs.get("size_average")
+    reduce = kwargs.get("reduce")
     if average is None and reduce is None:
         return str(kwargs.get("reduction", "mean"))
     return "none" if reduce is False else "sum" if average is False else "mean"
@@ -132,8 +134,11 @@ class RowLoss:
     def __init__(
         self, function: LossFunction, arguments: Arguments, ids: Tensor | None, num_samples: int
     ) -> None:
-        self.function, self.rule, self.num_samples = function, RULES[function], num_samples
-        self.arguments, self.ids = dict(arguments), ids
+        self.function = function
+        self.rule = RULES[function]
+        self.num_samples = num_samples
+        self.arguments = dict(arguments)
+        self.ids = ids
         self.has_classes = REDUCED_DIMS[function] is not None
         if ids is not None and ids.shape[1:].numel() > 1:
             self._flatten(ids)
@@ -173,7 +178,8 @@ class RowLoss:
 
     def _flatten(self, ids: Tensor) -> None:
         """Make every element a row."""
-        arguments, shape = self.arguments, self.arguments["input"].shape
+        arguments = self.arguments
+        shape = self.arguments["input"].shape
         if self.has_classes:
             self.ids = ids.expand(shape[:1] + shape[2:]).flatten()
             for name in ("input", "target"):
@@ -191,7 +197,8 @@ class RowLoss:
 
 
 def _chunks(arguments: Arguments) -> Iterator[Arguments]:
-    logits, target = arguments["input"].detach(), arguments["target"]
+    logits = arguments["input"].detach()
+    target = arguments["target"]
     size = max(1, -(-len(logits) // _MAX_CHUNKS), _MIN_CHUNK_ELEMENTS // logits.shape[1:].numel())
     for rows, classes in zip(logits.split(size), target.split(size), strict=True):
         yield {**arguments, "input": rows, "target": classes}

@@ -15,10 +15,8 @@ def segment_sum(values: Tensor, ids: Tensor, num_segments: int) -> Tensor:
         >>> segment_sum(torch.tensor([1.0, 2.0, 4.0]), torch.tensor([2, 0, 2]), 3)
         tensor([2., 0., 5.])
     """
-    ids, zeros = (
-        upload(ids.flatten(), values.device),
-        values.new_zeros(num_segments, *values.shape[1:]),
-    )
+    ids = upload(ids.flatten(), values.device)
+    zeros = values.new_zeros(num_segments, *values.shape[1:])
     # Each of the two is nondeterministic on the other kind of device.
     if values.is_cpu:
         return zeros.index_add(0, ids, values)

@@ -70,7 +70,8 @@ def effective_sample_size(weights: Tensor) -> float:
         2.285714
     """
     doubles = to_float64(weights)
-    total, squares = doubles.sum().item(), (doubles * doubles).sum().item()
+    total = doubles.sum().item()
+    squares = (doubles * doubles).sum().item()
     return total * total / squares if squares > 0 else float(len(weights))
 
 

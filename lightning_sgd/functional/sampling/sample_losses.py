@@ -160,7 +160,8 @@ def classes_of(arguments: Arguments) -> Tensor | None:
 
 
 def _cross_entropy_mass(arguments: Arguments) -> Tensor:
-    target, weight = arguments["target"], arguments.get("weight")
+    target = arguments["target"]
+    weight = arguments.get("weight")
     if target.is_floating_point():  # probabilities of shape (b, C, …): every position counts
         num_positions = target[0, 0].numel()
         return torch.full((len(target),), float(num_positions), device=target.device)
@@ -171,7 +172,8 @@ def _cross_entropy_mass(arguments: Arguments) -> Tensor:
 
 
 def _weighted_mass(arguments: Arguments) -> Tensor:
-    weight, outputs = arguments.get("weight"), arguments["input"]
+    weight = arguments.get("weight")
+    outputs = arguments["input"]
     if weight is None:
         return torch.full((len(outputs),), float(outputs[0].numel()), device=outputs.device)
     total: Tensor = weight.expand_as(outputs).reshape(len(outputs), -1).sum(1)

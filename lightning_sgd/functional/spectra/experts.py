@@ -36,10 +36,12 @@ def read_expert(stack: Tensor, index: int) -> Tensor:
     """Return the matrix of one expert; a collective if the stack is sharded, which sends only that matrix."""
     if not is_sharded(stack):
         return stack[index]
-    mesh, (*replicated, last) = stack.device_mesh, stack.placements  # type: ignore[attr-defined]  # a DTensor
+    mesh = stack.device_mesh  # type: ignore[attr-defined]  # a DTensor
+    *replicated, last = stack.placements  # type: ignore[attr-defined]  # a DTensor
     if not (last.is_shard(0) and all(each.is_replicate() for each in replicated)):
         return full_tensor(stack)[index]
-    dim, local = mesh.ndim - 1, local_part(stack)
+    dim = mesh.ndim - 1
+    local = local_part(stack)
     owner, position = divmod(index, -(-len(stack) // mesh.size(dim)))
     is_own = mesh.get_local_rank(dim) == owner
     matrix = local[position].contiguous() if is_own else local.new_empty(stack.shape[1:])

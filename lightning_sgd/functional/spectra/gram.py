@@ -107,7 +107,8 @@ class GramQueue:
     """
 
     def __init__(self, of_batch: Callable[[Tensor], Tensor], max_elements: int) -> None:
-        self.of_batch, self.max_elements = of_batch, max_elements
+        self.of_batch = of_batch
+        self.max_elements = max_elements
         self.waiting: dict[object, dict[int, Tensor]] = defaultdict(dict)
         self.results: dict[int, Tensor] = {}
 

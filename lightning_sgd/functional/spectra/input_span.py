@@ -119,7 +119,9 @@ class InputGram:
     """
 
     def __init__(self, layer: nn.Module, device: torch.device, fraction: float = 1.0) -> None:
-        self.layer, self.fraction, self.num_rows = layer, fraction, 0
+        self.layer = layer
+        self.fraction = fraction
+        self.num_rows = 0
         self._generator = torch.Generator().manual_seed(0)
         groups, size, _ = layer_dimensions(layer)
         self.gram = torch.zeros(
@@ -163,5 +165,6 @@ def _patches(x: Tensor, conv: _ConvNd) -> Iterator[Tensor]:
         for dim, (size, stride, dilation) in enumerate(sizes, start=2):
             windows = windows.unfold(dim, dilation * (size - 1) + 1, stride)[..., ::dilation]
         windows = windows.unflatten(1, (conv.groups, -1))
-        positions, kernel = range(3, 3 + num_dims), range(3 + num_dims, 3 + 2 * num_dims)
+        positions = range(3, 3 + num_dims)
+        kernel = range(3 + num_dims, 3 + 2 * num_dims)
         yield windows.permute(1, 0, *positions, 2, *kernel)

@@ -68,7 +68,8 @@ class FactorPair(NamedTuple):
             yield self
             return
         for expert in range(num_experts):
-            name, rank = f"{self.name}.expert{expert}", self.rank // num_experts
+            name = f"{self.name}.expert{expert}"
+            rank = self.rank // num_experts
             yield self._replace(name=name, rank=rank, expert=expert, num_experts=num_experts)
 
 
@@ -119,7 +120,8 @@ def pair_factors(shapes: Mapping[str, Sequence[int]]) -> Iterator[FactorPair]:
         if products:
             rank, left, right = min(products, key=lambda product: product[0])
             shape = shapes[left][0], math.prod(shapes[right][1:])
-            layer, adapter = prefix.rstrip("."), suffix.removesuffix(".weight").lstrip(".")
+            layer = prefix.rstrip(".")
+            adapter = suffix.removesuffix(".weight").lstrip(".")
             pair = FactorPair(f"{prefix}lora_BA{suffix}", layer, adapter, left, right, shape, rank)
             stack = (prefix.partition(BASE)[0].rstrip("."), *sorted(shape))
             num_experts = stacks.get(stack, 1) if len(shapes[a]) == 2 else 1

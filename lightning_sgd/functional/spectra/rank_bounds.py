@@ -71,13 +71,17 @@ def sgd_transfer(
     """
     # torch adds coupled decay to the gradient, so it enters the momentum buffer; decoupled decay does not.
     shrink, coupled = (1 - lr * weight_decay, 0.0) if decoupled else (1.0, weight_decay)
-    vw, vv = (1 - dampening) * coupled * shrink, momentum
+    vw = (1 - dampening) * coupled * shrink
+    vv = momentum
     if nesterov:
-        ww, wv = shrink * (1 - lr * coupled) - lr * momentum * vw, -lr * momentum * vv
+        ww = shrink * (1 - lr * coupled) - lr * momentum * vw
+        wv = -lr * momentum * vv
     elif momentum:
-        ww, wv = shrink - lr * vw, -lr * vv
+        ww = shrink - lr * vw
+        wv = -lr * vv
     else:
-        ww, wv = shrink * (1 - lr * coupled), 0.0
+        ww = shrink * (1 - lr * coupled)
+        wv = 0.0
     return Transfer(ww, wv, vw, vv)
 
 
@@ -117,7 +121,8 @@ def trajectory_tails(
         [(3, 0.25)]
     """
     tails = []
-    num_samples, total = 0, Transfer()
+    num_samples = 0
+    total = Transfer()
     for window in reversed(windows):
         num_samples += window.num_samples
         total = total.after(window.transfer)

@@ -78,7 +78,8 @@ def doubling_plan(
     sizes.append(num_samples // (2 * num_steps))
 
     def phase(index: int) -> BatchSizePhase:
-        start, size = index * num_steps, sizes[index]
+        start = index * num_steps
+        size = sizes[index]
         lr = max_learning_rate(constants, size, well_specified=well_specified) / 2
         is_last = index == num_doubled
         return BatchSizePhase(

@@ -247,7 +247,9 @@ class Step:
 
     def value(self, excess: float) -> float:
         """Return the bound that this s proves."""
-        problem, lam, nu = self.problem, self.lam(excess), self.slope(excess)
+        problem = self.problem
+        lam = self.lam(excess)
+        nu = self.slope(excess)
         total = self.U * (1 + excess + lam * problem.m11) + 2 * lam * problem.G2
         total += self._zeta(excess) * self.c**2 if self.c and excess else 0.0
         if nu >= 0:
@@ -258,8 +260,11 @@ class Step:
 
     def bound(self, excess: float, value: float, branch: Branch) -> StepBound:
         """Return the bound with its weights."""
-        problem, lam, nu = self.problem, self.lam(excess), self.slope(excess)
-        s, zeta = 1 + excess, self._zeta(excess)
+        problem = self.problem
+        lam = self.lam(excess)
+        nu = self.slope(excess)
+        s = 1 + excess
+        zeta = self._zeta(excess)
         if nu >= 0:
             rho2 = s - 2 * problem.m * nu + lam * problem.m11
             return StepBound(value, rho2, nu, lam, zeta, branch)

@@ -57,7 +57,8 @@ def biased_sgd_bound(
         >>> [round(U, 4) for U in biased_sgd_bound(problem, [0.01, 0.01], U0=1.0, delta=0.1, c=0.2)]
         [0.986, 0.9722]
     """
-    bounds, U = [], U0
+    bounds = []
+    U = U0
     for alpha in alphas:
         # Once infinite, always infinite: the bound of a step grows with the bound before it.
         if math.inf > U:
@@ -199,7 +200,8 @@ def max_relative_error(problem: BiasedSGDProblem, U: float | None = None, c: flo
         return 0.0
     # Per unit of U, so that the limit of large distances is a case like the others.
     noise, error = (0.0, 0.0) if U is None else (2 * problem.G2 / U, c**2 / U)
-    m, m21 = problem.m, problem.m21
+    m = problem.m
+    m21 = problem.m21
     squared = (m**2 - error) / (problem.m_tilde + noise)
     if squared * m21 > m:
         b = problem.m11 + noise
@@ -240,7 +242,10 @@ def biased_sgd_sdp(
             "biased_sgd_sdp needs cvxpy: pip install 'lightning-sgd[certify]'."
         ) from error
     # In units of α, or the solver loses the digits of a small step.
-    rho2, nu, lam, zeta = cp.Variable(), cp.Variable(), cp.Variable(), cp.Variable()
+    rho2 = cp.Variable()
+    nu = cp.Variable()
+    lam = cp.Variable()
+    zeta = cp.Variable()
     corner = 1 - rho2 - 2 * problem.m * alpha * nu + alpha**2 * problem.m11 * lam
     side = -1 + nu + alpha * problem.m21 * lam
     lmi = cp.bmat([[corner, side, -1], [side, 1 - lam + delta**2 * zeta, 1], [-1, 1, 1 - zeta]])

@@ -124,7 +124,8 @@ def compression_sums(gradients: Iterable[Tensor], compress: Compressor) -> Tenso
         )
         # In float64: the error is a difference of nearly equal numbers, and its squares underflow in half precision.
         wide = widest_dtype(values.device)
-        u, e = values.to(wide), compressed.to(wide) - values.to(wide)
+        u = values.to(wide)
+        e = compressed.to(wide) - values.to(wide)
         sums.append(torch.stack([(u * u).sum(), (e * e).sum(), (u * e).sum()]))
     return sum((each.double() for each in to_host(sums)), torch.zeros(3, dtype=torch.float64))
 
@@ -208,7 +209,8 @@ def _slopes(p: Tensor, q: Tensor, num_covered: int, with_pairs: bool) -> Tensor:
         covered = min(num_covered, len(ratios))
         return ratios.kthvalue(covered).values[None] if covered else torch.zeros(1).double()
     first, second = torch.triu_indices(len(p), len(p), offset=1)
-    steps, rises = p[first] - p[second], q[first] - q[second]
+    steps = p[first] - p[second]
+    rises = q[first] - q[second]
     pairs = rises[steps != 0] / steps[steps != 0]
     slopes = torch.cat([torch.zeros(1).double(), ratios, pairs])
     return slopes[slopes >= 0].sort().values

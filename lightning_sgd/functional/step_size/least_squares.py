@@ -249,7 +249,8 @@ def constants_of_moments(
     # Strictly, so that eigenvalues of zero go even for `rtol=0`.
     kept = rtol * w[-1] < w
     expect(bool(kept.any()), "second", "not zero", Words("only zeros"), _NOTHING)
-    w, v = w[kept], v[:, kept]
+    w = w[kept]
+    v = v[:, kept]
     whitened = v / w.sqrt()
     r2 = float(torch.linalg.eigvalsh(whitened.T @ to_float64(fourth) @ whitened)[-1])
     return _constants(w, r2, v.T @ to_float64(noise) @ v)
@@ -287,7 +288,8 @@ def _decompose(x: Tensor, rtol: float | None) -> _Decomposition:
     expect(moderate, "features", "of moderate size", got, "Scale them first.")
     kept = (_precision(x) if rtol is None else rtol) * s[0] < s
     expect(bool(kept.any()), "features", "not all zero", Words("only zeros"), _NOTHING)
-    u, eigenvalues = u[:, kept], s[kept].square() / len(x)
+    u = u[:, kept]
+    eigenvalues = s[kept].square() / len(x)
     fourth_moment = _largest_eigenvalue(u, wide.square().sum(dim=1))
     # L ≤ L₁ holds exactly; rounding must not break it for those who check.
     return _Decomposition(u, eigenvalues, max(fourth_moment, float(eigenvalues[0])))

@@ -76,9 +76,11 @@ def exact_risk_gaussian(
     remedy = "Average over at least one step."
     expect(0 <= tail_start < num_steps, "tail_start", f"in [0, {num_steps})", tail_start, remedy)
     h, sigma, phi = map(to_float64, (eigenvalues, noise, start))
-    q, b = 1 - lr * h, batch_size
+    q = 1 - lr * h
+    b = batch_size
     kept = 1 - 2 * lr * h + lr**2 * (b + 1) / b * h.square()
-    tail, shrunk = torch.zeros_like(h), torch.zeros_like(h)
+    tail = torch.zeros_like(h)
+    shrunk = torch.zeros_like(h)
     for step in range(1, num_steps + 1):
         phi = kept * phi + lr**2 / b * (h * (h @ phi) + sigma)
         if step > tail_start:

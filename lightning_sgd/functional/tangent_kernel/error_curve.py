@@ -75,7 +75,8 @@ class DescentStep:
             >>> DescentStep(0.5).factors(torch.tensor([0.0, 1.0, 2.0, 6.0]))
             tensor([1.0000, 0.5000, 0.0000, 2.0000])
         """
-        plain, mu = 1 - self.lr * eigenvalues, self.momentum
+        plain = 1 - self.lr * eigenvalues
+        mu = self.momentum
         # The roots of z² − total·z + product.
         total = (1 + mu) * plain if self.nesterov else plain + mu
         product = mu * plain if self.nesterov else torch.full_like(plain, mu)

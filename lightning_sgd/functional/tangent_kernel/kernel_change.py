@@ -39,7 +39,8 @@ class KernelSketch:
             operator: The kernel, shape (n, n).
             seed: Decides on the vectors.
         """
-        size, device = operator.shape[0], operator.device
+        size = operator.shape[0]
+        device = operator.device
         generator = torch.Generator().manual_seed(seed)
         probes = torch.randn(NUM_PROBES, size, generator=generator).to(device, widest_dtype(device))
         matrix = for_dtype(operator, probes.dtype)

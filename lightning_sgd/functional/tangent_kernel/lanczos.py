@@ -40,7 +40,8 @@ class Lanczos:
         away_from: Tensor | None = None,
     ) -> None:
         """Begin at a vector; ``away_from`` are orthonormal rows to whose complement the matrix is restricted."""
-        self._operator, self._locked = for_dtype(operator, start.dtype), away_from
+        self._operator = for_dtype(operator, start.dtype)
+        self._locked = away_from
         self._vectors = start.new_zeros(min(max_steps, len(start)), len(start))
         self._next = start / start.norm()
         self.diagonal: list[float] = []
@@ -119,7 +120,8 @@ def lanczos_topk(
         >>> [round(value, 3) for value in values.tolist()]
         [5.0, 5.0, 2.0]
     """
-    size, shape = operator.shape[0], tuple(operator.shape)
+    size = operator.shape[0]
+    shape = tuple(operator.shape)
     expect(
         shape == (size, size), "operator", "square", Words(f"a shape of {shape}"), "Try A.T @ A."
     )

@@ -75,7 +75,8 @@ class LossKernel:
         if p is None:
             num_outputs = self.kernel.outputs[0].numel()
             return self.kernel @ vector * (2 / num_outputs)
-        root, rows = p.sqrt(), vector.reshape(p.shape)
+        root = p.sqrt()
+        rows = vector.reshape(p.shape)
         rows = root * rows - p * (root * rows).sum(self.class_dim, keepdim=True)
         rows = (self.kernel @ rows.flatten()).reshape(p.shape)
         rows = root * (rows - (p * rows).sum(self.class_dim, keepdim=True))
@@ -102,7 +103,8 @@ def residual_of(
         expect_one_of(loss, LossName, "loss")
         name = loss
     outputs = kernel.outputs.to(widest_dtype(kernel.device))
-    shape, got = tuple(outputs.shape), tuple(targets.shape)
+    shape = tuple(outputs.shape)
+    got = tuple(targets.shape)
     if name == "mse":
         fits = targets.numel() == outputs.numel() and len(targets) == len(outputs)
         expect(fits, "targets", f"of shape {shape}, like the outputs", got, "Or pass `forward_fn`.")

@@ -239,7 +239,8 @@ class _Network(nn.Module):
 
     def __init__(self, module: nn.Module, forward_fn: ForwardFunction | None) -> None:
         super().__init__()
-        self.module, self.forward_fn = module, forward_fn
+        self.module = module
+        self.forward_fn = forward_fn
 
     def forward(self, inputs: Tensor) -> Any:
         if self.forward_fn is not None:
@@ -251,7 +252,8 @@ class _ForwardMode:
     """Products with J^T by a backward pass, and with J by a forward pass that carries a derivative along."""
 
     def __init__(self, function: Callable[[Named], Tensor], params: Named) -> None:
-        self._function, self._params = function, params
+        self._function = function
+        self._params = params
         self._backward: Callable[[Tensor], tuple[Named]] | None = None
 
     def pull_back(self, rows: Tensor) -> Named:

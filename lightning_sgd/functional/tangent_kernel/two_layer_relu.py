@@ -71,7 +71,9 @@ def sphere_spectrum(dim: int, max_degree: int) -> list[Harmonics]:
     density = weights * np.sin(angles) ** (dim - 2)
     density *= cosines * (math.pi - angles) / (2 * math.pi * density.sum())
     # Gegenbauer polynomials that are 1 at 1.
-    before, now, found = np.ones_like(cosines), cosines, []
+    before = np.ones_like(cosines)
+    now = cosines
+    found = []
     for degree in range(max_degree + 1):
         eigenvalue = float(density @ before)
         found.append(Harmonics(degree, _multiplicity(dim, degree), eigenvalue))

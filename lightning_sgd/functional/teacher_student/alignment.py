@@ -57,7 +57,8 @@ def align(students: Tensor, teachers: Tensor, up_to_sign: bool = True) -> Alignm
         up_to_sign: Whether opposite directions count as equal, as they are for the absolute value.
     """
     students, teachers = precise(students.detach()), precise(teachers.detach())
-    units, targets = directions(students), directions(teachers)
+    units = directions(students)
+    targets = directions(teachers)
     cosine = units @ targets.T
     nearest = (cosine.abs() if up_to_sign else cosine).argmax(dim=1)
     signs = torch.ones_like(cosine[:, 0])

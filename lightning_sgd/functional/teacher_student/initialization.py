@@ -102,11 +102,13 @@ def teacher_subspace(x: Tensor, y: Tensor, num_teachers: int) -> Tensor:
 
 def best_masses(units: Tensor, teacher: Tensor) -> Tensor:
     """Find the z ≥ 0 that minimise E(Σ_j z_j·|⟨u_j, x⟩| − f*(x))², for unit vectors of shape (m, d)."""
-    kernel, target = abs_kernel(units, units), abs_kernel(units, teacher).sum(dim=1)
+    kernel = abs_kernel(units, units)
+    target = abs_kernel(units, teacher).sum(dim=1)
     # Least squares with a root of the kernel; neurons in nearly the same direction make it singular.
     values, vectors = torch.linalg.eigh(kernel)
     kept = values > 1e-12 * values[-1]
-    root, vectors = values[kept].sqrt(), vectors[:, kept]
+    root = values[kept].sqrt()
+    vectors = vectors[:, kept]
     found, _ = nnls((root * vectors).T.numpy(), ((target @ vectors) / root).numpy())
     return torch.from_numpy(found).to(units)
 

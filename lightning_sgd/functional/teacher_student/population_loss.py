@@ -128,11 +128,13 @@ class _AbsPopulationLoss(torch.autograd.Function):
     def forward(ctx: Any, weight: Tensor, teacher: Tensor) -> Tensor:
         """Compute the loss, and the gradient while the cosines are there."""
         students, teachers = precise(weight), precise(teacher)
-        num, norms = len(students), students.norm(dim=1)
+        num = len(students)
+        norms = students.norm(dim=1)
         units = torch.cat([directions(students), directions(teachers)])
         p = torch.cat([norms.square(), -teachers.norm(dim=1)])
         cosine = (units @ units.T).clamp(-1.0, 1.0)
-        root, arc = (1 - cosine.square()).sqrt(), cosine.arcsin()
+        root = (1 - cosine.square()).sqrt()
+        arc = cosine.arcsin()
         loss = p @ (root + cosine * arc) @ p / math.pi
         if ctx.needs_input_grad[0]:
             u = units[:num]
