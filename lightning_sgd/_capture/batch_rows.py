@@ -30,7 +30,8 @@ from lightning_sgd._tensors.devices import upload
 from lightning_sgd._tensors.samples import packed_lengths, varying_lengths
 
 _PLAIN = frozenset({int, float, complex, bool, str, bytes, type(None)})
-_MAX_DEPTH, _MAX_PARTS = 8, 64
+_MAX_DEPTH = 8
+_MAX_PARTS = 64
 
 UNKNOWN = -math.inf
 """In place of a score: keep the old one."""
@@ -47,7 +48,8 @@ class CollateFollower(Follower):
 
     def __init__(self, items: list[Any]) -> None:
         super().__init__()
-        self.num_items, self.merges = len(items), False
+        self.num_items = len(items)
+        self.merges = False
         self.is_ambiguous = False
         """Whether the values of the rows, such as their labels, would fit another order too."""
         # A collate may take its items apart.
@@ -267,7 +269,9 @@ class FollowedCollate:
             batch = self.collate(items)
             is_known = batch is items or self.collate is default_convert
             return FollowedBatch(batch, BatchRows(0, is_known=is_known))
-        num, lengths, follower = len(items), varying_lengths(items), CollateFollower(items)
+        num = len(items)
+        lengths = varying_lengths(items)
+        follower = CollateFollower(items)
         with follower:
             batch = self.collate(items)
         if batch is None or num == 1:
@@ -283,10 +287,8 @@ class FollowedCollate:
         if order is None:
             is_known = self._probe.order is RowOrder.FOLLOWS
             return FollowedBatch(batch, BatchRows(num, is_known=is_known, lengths=lengths))
-        layouts, lengths = (
-            follower.layouts(unpacked, order),
-            {k: x[order] for k, x in lengths.items()},
-        )
+        layouts = follower.layouts(unpacked, order)
+        lengths = {k: x[order] for k, x in lengths.items()}
         if layouts and follower.has_shared_parts:
             batch = _with_distinct_tensors(batch)
         rows = None if order == list(range(num)) else tuple(order)

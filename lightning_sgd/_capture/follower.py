@@ -88,9 +88,11 @@ class Follower(TorchFunctionMode):
     ) -> Any:
         """Call the function as it is, and note where its results come from."""
         kwargs = kwargs or {}
-        result, name = func(*args, **kwargs), name_of(func)
+        result = func(*args, **kwargs)
+        name = name_of(func)
         if not args and "tensors" in kwargs:
-            args, kwargs = (kwargs["tensors"],), {k: x for k, x in kwargs.items() if k != "tensors"}
+            args = (kwargs["tensors"],)
+            kwargs = {k: x for k, x in kwargs.items() if k != "tensors"}
         results = results_of(name, args, result)
         if results and (name != "setitem" or self.origin(args[2])):
             try:
@@ -124,7 +126,8 @@ class Follower(TorchFunctionMode):
         return found
 
     def _follow(self, call: Call) -> Sequence[Origin | None]:
-        name, num = call.name, len(call.results)
+        name = call.name
+        num = len(call.results)
         known = [(x, o) for x in operands_of(call.args, call.kwargs) if (o := self.origin(x))]
         if not known or name.startswith("new") or name.endswith("_like"):  # these take no values
             return [None] * num
@@ -162,7 +165,8 @@ class _Rows:
         origin_of: Callable[[Any], Origin | None],
         known: Sequence[tuple[Any, Origin]],
     ) -> None:
-        self._origin_of, self._is_join = origin_of, call.name in JOINS
+        self._origin_of = origin_of
+        self._is_join = call.name in JOINS
         self._candidates: list[Candidates] = []
         self._numbers: dict[Origin, Tensor] = {}
         self._source = next(
@@ -179,7 +183,8 @@ class _Rows:
         return origin.dim is not None and not (self._is_join and len(set(origin.rows)) == 1)
 
     def _owners(self, value: Any) -> Owners | None:
-        origin, first = self._origin_of(value), len(self._candidates)
+        origin = self._origin_of(value)
+        first = len(self._candidates)
         if origin is None or origin.merges or not isinstance(value, Tensor):
             return None
         if not self._has_rows(origin):

@@ -48,7 +48,8 @@ class GradientProbe:
         skips_negatives: bool = False,
     ) -> None:
         self._skips_negatives = skips_negatives
-        self._graph, self._shared = graph, set(lookups)
+        self._graph = graph
+        self._shared = set(lookups)
         self._sees_hooks = not internals.missing(internals.UNPACK_HOOK)
         for node, inputs in graph.data.items():
             # What has no graph, such as the output of a frozen embedding, may come from the batch.
@@ -130,14 +131,17 @@ class GradientProbe:
         budgets: dict[Node, float] = {}
 
         def send(edge: GradientEdge, grad: Tensor, budget: float) -> None:
-            like, outputs = metadata_of(edge), pending.setdefault(edge.node, {})
+            like = metadata_of(edge)
+            outputs = pending.setdefault(edge.node, {})
             grad = grad if like.dtype.is_complex else grad.real
-            grad, before = grad.sum_to_size(like.shape).to(like.dtype), outputs.get(edge.output_nr)
+            grad = grad.sum_to_size(like.shape).to(like.dtype)
+            before = outputs.get(edge.output_nr)
             outputs[edge.output_nr] = grad if before is None else before + grad
             budgets[edge.node] = max(budget, budgets.get(edge.node, 0))
 
         def visit(node: Node) -> list[tuple[GradientEdge, _Summary]]:
-            outputs, inputs = pending.pop(node), self._graph.data[node]
+            outputs = pending.pop(node)
+            inputs = self._graph.data[node]
             found = [
                 (GradientEdge(node, k), summarize(grad.abs() if grad.is_complex() else grad))
                 for k, grad in outputs.items()
@@ -179,7 +183,8 @@ def _supports(grad: Tensor) -> list[Tensor]:
 
 
 def _cotangent(edge: GradientEdge, ids: Tensor, subset: Tensor, term: Term) -> Tensor:
-    like, device = metadata_of(edge), term.value.device
+    like = metadata_of(edge)
+    device = term.value.device
     mask = upload(subset, device)[upload(ids, device)].to(like.dtype)
     # Equal values would cancel in a softmax.
     ramp = (

@@ -49,11 +49,9 @@ class _TracedIterator:
     """Workers read the sampler ahead, but batches arrive in its order, so a queue pairs them up."""
 
     def __init__(self, iterator: Any, view: _LoaderView) -> None:
-        self._iterator, self._drawn, self._reports = (
-            iterator,
-            view._index_sampler.drawn,
-            view.reports,
-        )
+        self._iterator = iterator
+        self._drawn = view._index_sampler.drawn
+        self._reports = view.reports
 
     def __iter__(self) -> _TracedIterator:
         return self
@@ -83,7 +81,9 @@ class _LoaderView:
         patches: Patches,
         state_kept: StateKeeper,
     ) -> None:
-        self.original, self.reports, self._patches = loader, [report], patches
+        self.original = loader
+        self.reports = [report]
+        self._patches = patches
         self.collate_fn = FollowedCollate(
             loader.collate_fn, loader.batch_sampler is None, state_kept
         )

@@ -56,14 +56,17 @@ def _entries(index: Sequence[Any], ndim: int) -> list[tuple[Any, range]]:
         x.ndim if _is_mask(x) else int(x is not None and x is not ... and not isinstance(x, bool))
         for x in given
     ]
-    at, num = next((k for k, x in enumerate(given) if x is ...), len(given)), ndim - sum(widths)
-    given[at : at + 1], widths[at : at + 1] = [_ALL] * num, [1] * num
+    at = next((k for k, x in enumerate(given) if x is ...), len(given))
+    num = ndim - sum(widths)
+    given[at : at + 1] = [_ALL] * num
+    widths[at : at + 1] = [1] * num
     return [(x, range(sum(widths[:k]), sum(widths[: k + 1]))) for k, x in enumerate(given)]
 
 
 def _read(ids: Tensor, shape: torch.Size, index: Sequence[Any]) -> Tensor:
     """Index owners without expanding them: along a broadcast dimension, every position is the first."""
-    sizes, entries = list(ids.shape), []
+    sizes = list(ids.shape)
+    entries = []
     for entry, dims in _entries(index, len(shape)):
         if _is_mask(entry) or not dims or ids.shape[dims[0]] != 1:
             sizes[dims.start : dims.stop] = shape[dims.start : dims.stop]

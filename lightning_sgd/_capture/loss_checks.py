@@ -109,13 +109,15 @@ class LossChecks:
     def __init__(self, *, accepts_pairs: bool = False) -> None:
         self.can_probe = True
         self._accepts_pairs = accepts_pairs
-        self._period, self._verdicts = -1, dict[Hashable, Verdict]()
+        self._period = -1
+        self._verdicts: dict[Hashable, Verdict] = {}
         self.history: dict[str, Any] = {}
 
     def begin_step(self, step: int) -> bool:
         """Return whether a check is due. Layers that start at zero hide gradients in the first step."""
         if (period := step and 1 + step // CHECK_EVERY) != self._period:
-            self._period, self._verdicts = period, {}
+            self._period = period
+            self._verdicts = {}
         return not self._verdicts
 
     def forget(self) -> None:
@@ -130,7 +132,8 @@ class LossChecks:
         trace: StepTrace,
     ) -> Verdict:
         """Return the verdict on a loss. Only a check waits for the device."""
-        num_samples, lookups = trace.num_samples, trace.lookups
+        num_samples = trace.num_samples
+        lookups = trace.lookups
         key = (
             num_samples == 1,
             frozenset(trace.names),
@@ -184,7 +187,9 @@ class _Check:
         probes: Sequence[GradientProbe],
         batch: Any,
     ) -> None:
-        self.loss, self.parts, self.layouts = loss.detach(), parts, layouts
+        self.loss = loss.detach()
+        self.parts = parts
+        self.layouts = layouts
         self.graph = graph
         self.probes = probes
         self.batch = batch
@@ -194,7 +199,8 @@ class _Check:
         self.unowned: list[Term] = []  # those with a graph
 
     def run(self, checks_values: bool) -> Verdict:
-        verdict, data = self.verdict, self.graph.data
+        verdict = self.verdict
+        data = self.graph.data
         unknown = {k: part for k, part in enumerate(self.parts) if type(part) is Formula}
         verdict.leave_out([k for k, part in unknown.items() if part.node in data], Problem.HIDDEN)
         verdict.leave_out([k for k, part in unknown.items() if part.is_data], Problem.COUPLED)
@@ -244,7 +250,8 @@ class _Check:
 
     def _choose_layout(self, term: Term) -> None:
         """Keep the one layout under which the term and those before it separate the samples."""
-        layouts, distinct = self.layouts[term], dict[int, Tensor]()
+        layouts = self.layouts[term]
+        distinct: dict[int, Tensor] = {}
         for k, layout in enumerate(layouts):
             ids = term.ids_for(layout)
             if not any(_equal(ids, other) for other in distinct.values()):
@@ -280,7 +287,8 @@ class _Check:
 
     def _shows(self, term: Term, layout: Layout) -> bool:
         """Return whether the shape before flattening, or the values of the targets, single out a layout."""
-        num, is_blocks = self.graph.num_samples, layout.source == "blocks"
+        num = self.graph.num_samples
+        is_blocks = layout.source == "blocks"
         if len(term.shape) != 1 or layout.source not in ("blocks", "cycles"):
             return False
         length = term.shape[0] // num
@@ -304,7 +312,8 @@ class _Check:
                     self._leave_out([term], Problem.COUPLED)
 
     def _check_values(self) -> None:
-        verdict, parts = self.verdict, self.parts
+        verdict = self.verdict
+        parts = self.parts
         self._leave_out([term for term in self.credited if not _adds_up(term)], Problem.MISMATCH)
         # Double precision shows the curvature of a small term, unless the formula converts its values.
         is_exact = _CASTS.isdisjoint(getattr(each, "name", "") for each in parts)
@@ -354,9 +363,11 @@ def _adds_up(term: Term) -> bool:
     """Return whether the samples' sums and masses give the value that the step computed."""
     if term.sums is None or term.weighted is not Weighted.NOTHING:
         return True
-    total, scale = term.sums.sum(0), term.sums.abs().sum(0)
+    total = term.sums.sum(0)
+    scale = term.sums.abs().sum(0)
     if not term.is_sum:
         mass = len(term.sums) if term.masses is None else term.masses.sum(0)
-        total, scale = total / mass, scale / mass
+        total = total / mass
+        scale = scale / mass
     # Elements of half precision are rounded before they are summed here, and may not be by a fused loss.
     return not bool(((total - term.value.reshape(total.shape)).abs() > 0.03 * scale + 1e-6).any())

@@ -81,7 +81,8 @@ class LossFactors:
 
     def alone(self) -> dict[Formula, Tensor]:
         """Return what each part that has an untraced factor must be multiplied by for a sample alone."""
-        traced, scaled = set[Formula](), dict[Formula, Sequence[Scale]]()
+        traced: set[Formula] = set()
+        scaled: dict[Formula, Sequence[Scale]] = {}
         for part in self.parts:
             if isinstance(part, Operation) and not traced.isdisjoint(part.operands):
                 scaled[part] = scales_of(part.name, part.arguments, partial(_is_number, traced))
@@ -120,7 +121,8 @@ class LossFactors:
         real, value = map(math.prod, zip(*(self._values(*each) for each in scales), strict=True))
         inner = {each for part in group for each in part.parts()}
         terms = [term for term in self.trained if term in inner]
-        counts, is_whole = self._counts(terms), len(terms) == len(self.trained)
+        counts = self._counts(terms)
+        is_whole = len(terms) == len(self.trained)
         sizes = [x.shape[:k].numel() for x in terms[:is_sum] for k in range(len(x.shape) + 1)]
         is_division = any(power < 0 for _, power in scales)
         seems = partial(factors.apparent_hypothesis, value, counts, sizes, is_division)
@@ -151,7 +153,8 @@ class LossFactors:
         own = None if own is None else value * own
         if is_lost and len(self.trained) == 1:
             targets = counts[factors.TARGETS]() if is_sum and not by_element else None
-            own, self.is_own_mean = 1.0 if targets is None else 1 / targets.at_least_one, True
+            own = 1.0 if targets is None else 1 / targets.at_least_one
+            self.is_own_mean = True
         self.is_untraceable |= own is None
         if own is None or (not isinstance(own, Tensor) and own == real):
             return None
@@ -169,7 +172,8 @@ class LossFactors:
         return (real or math.nan) ** power, (value or math.nan) ** power
 
     def _counts(self, terms: Sequence[Term]) -> Counts:
-        num, reads = self.trace.num_samples, self.trace.reads
+        num = self.trace.num_samples
+        reads = self.trace.reads
         found: dict[str, Callable[[], Count | None]] = {
             factors.SAMPLES: lambda: Count(num, 1.0),
             **{f"read {k}": partial(self._read, terms, [x]) for k, x in enumerate(reads[:8])},

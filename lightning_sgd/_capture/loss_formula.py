@@ -86,7 +86,8 @@ class Formula:
 
     def parts(self) -> list[Formula]:
         """Return this formula and all that it is computed from, in the order of the step."""
-        found, stack = {self}, [self]
+        found = {self}
+        stack = [self]
         while stack:
             if isinstance(part := stack.pop(), Operation):
                 stack += [each for each in part.operands if each not in found]
@@ -155,7 +156,8 @@ class Term(Formula):
         self, elements: Tensor, mass: Tensor | float, num_samples: int, kept: Sequence[int] = ()
     ) -> None:
         """Sum the elements and their masses by sample, apart from the dimensions ``kept``."""
-        elements, ids = elements.detach(), self.ids
+        elements = elements.detach()
+        ids = self.ids
         if ids is None:
             sizes = enumerate(self.shape)
             dims = [dim for dim, size in sizes if dim == 0 or size % num_samples == 0]

@@ -48,7 +48,8 @@ class LossGraph:
         self, loss: Tensor, num_samples: int, weighted: AbstractSet[Node] = frozenset()
     ) -> None:
         assert loss.grad_fn is not None
-        self.num_samples, self._one = num_samples, torch.ones_like(loss)
+        self.num_samples = num_samples
+        self._one = torch.ones_like(loss)
         self.root = GradientEdge(loss.grad_fn, loss.output_nr)
         if "DDPSink" in self.root.node.name():  # its backward pass may start a collective
             self.root = _edges(self.root.node)[loss.output_nr]
@@ -92,7 +93,8 @@ class LossGraph:
 
     def couples_samples(self) -> bool:
         """Return whether the gradients of some samples depend on the outputs of others: a Hessian-vector product."""
-        last, num = list(filter(self.has_rows, self.outputs)), self.num_samples
+        last = list(filter(self.has_rows, self.outputs))
+        num = self.num_samples
         try:
             grads = [each.reshape(num, -1) for each in self.gradients(last, create_graph=True)]
             probe = torch.stack([each[::3].float().square().sum() for each in grads]).sum()
@@ -135,7 +137,8 @@ class LossGraph:
 
     def has_rows(self, edge: GradientEdge) -> bool:
         """Return whether a tensor has one row per sample, or is such a tensor flattened."""
-        shape, num = _shape(edge), self.num_samples
+        shape = _shape(edge)
+        num = self.num_samples
         if num == 1 or shape[:1] == (num,):
             return True
         source = self.data[edge.node].get(0)
@@ -174,7 +177,8 @@ def _reads_data(node: Node, inputs: list[GradientEdge]) -> bool:
     """
     if hasattr(node, "variable"):
         return not isinstance(node.variable, nn.Parameter) and node.variable.numel() > 1
-    name, has_constant = node.name(), len(inputs) < len(node.next_functions)
+    name = node.name()
+    has_constant = len(inputs) < len(node.next_functions)
     if _LOOKUP.search(name) or (has_constant and _LAYER.search(name)):
         return True
     if not has_constant and not _BROADCAST.search(name):
@@ -207,7 +211,8 @@ def _inputs(node: Node) -> list[Node]:
 
 def _ancestors(nodes: Iterable[Node], known: AbstractSet[Node] = frozenset()) -> set[Node]:
     """Return the nodes and all that they are computed from, without entering ``known``."""
-    found, stack = set(), list(nodes)
+    found = set()
+    stack = list(nodes)
     while stack:
         node = stack.pop()
         if node not in found and node not in known:
@@ -218,7 +223,9 @@ def _ancestors(nodes: Iterable[Node], known: AbstractSet[Node] = frozenset()) ->
 
 def _inputs_first(root: Node, ends: AbstractSet[Node]) -> list[Node]:
     """Sort a graph topologically, without going beyond ``ends``."""
-    order, seen, stack = [], set(), [(root, False)]
+    order = []
+    seen = set()
+    stack = [(root, False)]
     while stack:
         node, is_done = stack.pop()
         if is_done:

@@ -56,18 +56,22 @@ class PlainBlocks:
     """
 
     def __init__(self, module: nn.Module, skips_blocks: bool) -> None:
-        self._module, self._skips_blocks = module, skips_blocks
+        self._module = module
+        self._skips_blocks = skips_blocks
         self._parts: list[nn.Module] | None = None
         self._trace: StepTrace | None = None
         self._calls: list[tuple[nn.Module, range]] = []  # with the orders of their formulas
-        self._skipped, self._needed = set[nn.Module](), set[nn.Module]()
+        self._skipped: set[nn.Module] = set()
+        self._needed: set[nn.Module] = set()
         self._has_skipped = False
 
     def patch(self, patches: Patches, trace: StepTrace, is_checked: bool) -> None:
         """Prepare a step. One that is checked traces all blocks."""
         if self._parts is None:
             self._parts = list(dict.fromkeys(self._parts_of(self._module, False)))
-        self._trace, self._calls, self._has_skipped = trace, [], False
+        self._trace = trace
+        self._calls = []
+        self._has_skipped = False
         if is_checked:
             self._skipped.clear()
         for part in self._parts:
@@ -88,7 +92,8 @@ class PlainBlocks:
             self._needed.update(self._parts or ())
             self._skipped.clear()
             if self._has_skipped and found.problem in (Problem.HIDDEN, Problem.UNASSIGNED):
-                found.problem, found.scores = Problem.UNTRACED, None
+                found.problem = Problem.UNTRACED
+                found.scores = None
         elif found.has_loss:
             self._skipped |= {block for block, _ in self._calls} - self._needed
 
@@ -111,7 +116,9 @@ class PlainBlocks:
         if block in self._skipped or trace is None:
             self._has_skipped = True
             return unobserved(forward, *args, **kwargs)
-        first, num_lookups, names = next_order(), len(trace.lookups), set(trace.names)
+        first = next_order()
+        num_lookups = len(trace.lookups)
+        names = set(trace.names)
         output = forward(*args, **kwargs)
         self._calls.append((block, range(first, next_order())))
         if trace.owners.table.among(pytree.tree_leaves(output)) or len(trace.lookups) > num_lookups:
@@ -172,7 +179,9 @@ class LossListener:
         statistics: WeightedStatistics | None = None,
     ) -> tuple[StepScores, Any]:
         """Run ``step(batch)``, and return its scores and its output. A trial has no backward pass."""
-        trainer, score, logged = self.module.trainer, self._score, self._logged or frozenset()
+        trainer = self.module.trainer
+        score = self._score
+        logged = self._logged or frozenset()
         scaler = getattr(trainer.precision_plugin, "scaler", None)
         recorder = LossRecorder(
             len(rows),

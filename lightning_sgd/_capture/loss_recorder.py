@@ -113,9 +113,14 @@ class LossRecorder:
         only_observes: bool = False,
         watches_hooks: bool = False,
     ) -> None:
-        self.num_samples, self.score, self.weights = num_samples, score, weights
-        self.batch, self.logged, self.scaler = batch, logged, scaler
-        self.only_observes, self._watches_hooks = only_observes, watches_hooks
+        self.num_samples = num_samples
+        self.score = score
+        self.weights = weights
+        self.batch = batch
+        self.logged = logged
+        self.scaler = scaler
+        self.only_observes = only_observes
+        self._watches_hooks = watches_hooks
         self.has_hidden_hooks = False
         self.has_classes = False
         self.num_losses = 0
@@ -213,7 +218,8 @@ class LossRecorder:
             tuple(losses.shape),
             "Take the mean over the other dimensions first.",
         )
-        ids, rows = self.trace.owners.ids(losses), self.trace.owners.rows
+        ids = self.trace.owners.ids(losses)
+        rows = self.trace.owners.rows
         ids = rows if ids is None else ids.where(ids >= 0, upload(rows, ids.device))
         order = None if self.trace.owners.are_rows(ids) else upload(ids, losses.device)
         weighted = losses
@@ -222,7 +228,9 @@ class LossRecorder:
             weighted = (weights if order is None else weights[order]) * losses
         result = weighted.mean()
         term = self.trace.add_term(result, losses, ids, 1.0)
-        term.edges, term.kind, term.weighted = edges_of([losses]), Kind.STATED, self._weighted
+        term.edges = edges_of([losses])
+        term.kind = Kind.STATED
+        term.weighted = self._weighted
         norms, outputs = self._unreduced.get(losses) or (None, outputs)
         score = self._stated_score(losses, outputs, norms)
         term.score = score if score is None or order is None else score[order.argsort()]
@@ -288,13 +296,16 @@ class LossRecorder:
         shape: torch.Size,
         traced: Tensor | None,
     ) -> Tensor:
-        arguments, outputs, num = bound(RULES[function], args, kwargs), args[0], self.num_samples
+        arguments = bound(RULES[function], args, kwargs)
+        outputs = args[0]
+        num = self.num_samples
         term = Term(outputs, shape=shape, kind=Kind.CALL, weighted=self._weighted)
         self.trace.credit(term, traced)
         if term.ids is None:  # assumed, and checked afterwards
             term.ids = self.trace.owners.rows.view(-1, *[1] * (len(shape) - 1))
         ids = None if self.trace.owners.are_rows(term.ids) else term.ids
-        found, by_loss = None, self.score in LOSS_SCORES
+        found = None
+        by_loss = self.score in LOSS_SCORES
         if (
             function is functional.cross_entropy
             and ids is None
@@ -308,11 +319,9 @@ class LossRecorder:
             result, term.sums = found
         else:
             result, term.score = found
-        term.value, term.node, term.has_graph = (
-            result.detach().clone(),
-            result.grad_fn,
-            result.requires_grad,
-        )
+        term.value = result.detach().clone()
+        term.node = result.grad_fn
+        term.has_graph = result.requires_grad
         term.denominator = _denominator(function, args, kwargs)
         self.trace.count(term, partial(counted_elements, function, args, kwargs))
         term.edges = edges_of(args, REDUCED_DIMS[function])
@@ -329,7 +338,8 @@ class LossRecorder:
         elif callable(self.score):
             term.score = self._stated_score(outputs, outputs, None)
         apart = rows.losses(with_graph=self.weights is not None or self.score == "grad_norm")
-        term.sums, term.masses = apart.losses.detach().float(), apart.masses
+        term.sums = apart.losses.detach().float()
+        term.masses = apart.masses
         term.score = apart.losses if self.score == "grad_norm" else term.score
         if self.weights is None:
             return None
@@ -462,7 +472,8 @@ class LossRecorder:
         """Read one output per sample as two classes; a soft target is no label."""
         if targets.numel() != self.num_samples or outputs.shape != targets.shape:
             return None
-        ids, flat = self.trace.owners.ids(targets), targets.detach().flatten()
+        ids = self.trace.owners.ids(targets)
+        flat = targets.detach().flatten()
         pairs = functional.pad(outputs.reshape(-1, 1), (1, 0), value=threshold)
         labels = flat.long().where((flat == 0) | (flat == 1), OTHER_CLASSES)
         return self._classified(
@@ -557,9 +568,11 @@ class LossInterceptor(TorchFunctionMode):
     ) -> None:
         super().__init__()
         self.statistics = statistics
-        self.recorder, self.before_backward = recorder, before_backward
+        self.recorder = recorder
+        self.before_backward = before_backward
         # Compiled code is guarded by what it reads, so it reads only what repeats in every step.
-        self.only_observes, self._has_left_graph = recorder.only_observes, False
+        self.only_observes = recorder.only_observes
+        self._has_left_graph = False
         self.notes_linear = recorder.score == "last_layer"
         torch.compiler.assume_constant_result(internals.allows_graph_break)
 

@@ -29,7 +29,9 @@ class OutputGradients:
     """
 
     def __init__(self, num_samples: int, weights: Tensor | None, may_overflow: bool) -> None:
-        self.num_samples, self.weights, self.may_overflow = num_samples, weights, may_overflow
+        self.num_samples = num_samples
+        self.weights = weights
+        self.may_overflow = may_overflow
         self.has_scores = False
         """Whether the backward pass measures anything."""
         self._handles: list[Any] = []
@@ -87,7 +89,8 @@ class OutputGradients:
         """Add what was measured to the first b of the scores of other terms, as if they were orthogonal."""
         if not self._found:
             return scores
-        num, found = self.num_samples, torch.stack(list(self._found.values()))
+        num = self.num_samples
+        found = torch.stack(list(self._found.values()))
         own = torch.linalg.vector_norm(found, dim=0)
         others = scores[:num].to(own.device)
         total = own.where(others == UNKNOWN, own.hypot(others))
@@ -104,11 +107,13 @@ class OutputGradients:
     ) -> None:
         if (grad := grads[position]) is None:
             return
-        grad, dtype = grad.detach(), torch.promote_types(grad.dtype, torch.float32)
+        grad = grad.detach()
+        dtype = torch.promote_types(grad.dtype, torch.float32)
         if ids is None:
             norms = torch.linalg.vector_norm(self._rows(grad), dim=1, dtype=dtype).float()
         else:
-            squares, ids = grad.to(dtype).square().flatten(), ids.clamp(0, self.num_samples - 1)
+            squares = grad.to(dtype).square().flatten()
+            ids = ids.clamp(0, self.num_samples - 1)
             norms = segment_sum(squares, ids, self.num_samples).sqrt().float()
         if self.weights is not None:
             weights = upload(self.weights, grad.device)

@@ -16,7 +16,8 @@ from torch import Tensor
 from lightning_sgd._tensors.batches import Place
 from lightning_sgd._tensors.devices import upload
 
-NOBODY, SEVERAL = -1, -2
+NOBODY = -1
+SEVERAL = -2
 Layouts: TypeAlias = Mapping[Place, tuple[torch.Size, Tensor]]
 """Shapes and owners of those tensors of a batch that do not have one row per sample."""
 Merge: TypeAlias = Callable[[Tensor, Tensor], Tensor]
@@ -80,18 +81,23 @@ class Owners:
             partial(constant, compute) if isinstance(compute, int) else compute
         )
         self._ids: Tensor | None = None
-        self.shape, self.is_ragged, self.span, self.depth = tensor.shape, is_ragged, 1, 1
+        self.shape = tensor.shape
+        self.is_ragged = is_ragged
+        self.span = 1
+        self.depth = 1
         self.is_selected = False
         for each in parents:
             self.is_selected |= each.is_selected
             self.is_ragged |= each.is_ragged
-            self.span, self.depth = max(self.span, each.span), max(self.depth, each.depth + 1)
+            self.span = max(self.span, each.span)
+            self.depth = max(self.depth, each.depth + 1)
         if self.depth > _MAX_DEPTH:  # bounds the recursion
             self.ids()
 
     def ids(self) -> Tensor | None:
         """Return the owners, with as many dimensions as the tensor; ``None`` if they cannot be traced."""
-        compute, self._pending, self.depth = self._pending, None, 0
+        compute, self._pending = self._pending, None
+        self.depth = 0
         if compute is not None:
             try:
                 ids = compute()

@@ -144,7 +144,9 @@ def _matches(column: Any, values: Sequence[Any]) -> tuple[Matches | None, bool]:
     left = _equal(rows[:, width - num :], np.stack([each[-num:] for each in found]))
     matches = right
     if not right.any(1).all():
-        matches, rows, found = left, rows[:, ::-1], [each[::-1] for each in found]
+        matches = left
+        rows = rows[:, ::-1]
+        found = [each[::-1] for each in found]
     if len(rows) < len(found) and _has_concatenation(rows, found, matches):
         return None, is_single
     return _by_whole_length(rows, found, matches), is_single

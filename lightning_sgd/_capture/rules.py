@@ -168,7 +168,9 @@ def _elementwise(call: Call) -> Deferred:
 def _reduction(call: Call) -> Deferred:
     if call.name in ("max", "min") and isinstance(call.argument(1, "other"), Tensor):
         return _elementwise(call)
-    parents, merge, ndim = call.parents, call.merge, call.result.ndim
+    parents = call.parents
+    merge = call.merge
+    ndim = call.result.ndim
     dims = dims_of(call.name, call.args, call.kwargs)
 
     def compute() -> Tensor | None:
@@ -181,15 +183,19 @@ def _reduction(call: Call) -> Deferred:
 
 
 def _sort(call: Call) -> Deferred:
-    of_indices, first = _reduction(call), call.owners_of(call.args[0])
+    of_indices = _reduction(call)
+    first = call.owners_of(call.args[0])
     if of_indices is None or call.result.requires_grad:
         return of_indices
-    dim, indices = dims_of(call.name, call.args, call.kwargs)[0], call.results[1]
+    dim = dims_of(call.name, call.args, call.kwargs)[0]
+    indices = call.results[1]
     return lambda: (indexing.gathered(first, None, dim, indices), of_indices())
 
 
 def _scatter(call: Call) -> Deferred:
-    parents, merge, dim = call.parents, call.merge, call.argument(1, "dim") % call.result.ndim
+    parents = call.parents
+    merge = call.merge
+    dim = call.argument(1, "dim") % call.result.ndim
 
     def compute() -> Tensor | None:
         ids = merged(parents, merge)
@@ -199,7 +205,9 @@ def _scatter(call: Call) -> Deferred:
 
 
 def _view(call: Call) -> Deferred:
-    function, args, kwargs = call.function, call.args[1:], call.kwargs
+    function = call.function
+    args = call.args[1:]
+    kwargs = call.kwargs
     return _of_first(call, lambda ids, shape: function(ids.expand(shape), *args, **kwargs))
 
 
@@ -219,7 +227,8 @@ def _moved(
 
 
 def _pack(call: Call) -> Deferred:
-    function, args = call.function, call.args[1:]
+    function = call.function
+    args = call.args[1:]
 
     def compute(ids: Tensor, shape: torch.Size) -> tuple[Tensor, None]:
         data = _moved(ids, shape, (0, 1), lambda *x: function(*x)[0], args, {})
@@ -229,7 +238,10 @@ def _pack(call: Call) -> Deferred:
 
 
 def _repeat(call: Call) -> Deferred:
-    function, args, kwargs, shape = call.function, call.args[1:], call.kwargs, call.result.shape
+    function = call.function
+    args = call.args[1:]
+    kwargs = call.kwargs
+    shape = call.result.shape
 
     def compute(ids: Tensor, _: torch.Size) -> Any:
         ids = function(ids.reshape(()) if ids.numel() == 1 else ids, *args, **kwargs)
@@ -282,7 +294,8 @@ def _interpolate(call: Call) -> Deferred:
 
 
 def _index(call: Call) -> Deferred:
-    source, index = call.owners_of(call.args[0]), indexing.as_tuple(call.args[1])
+    source = call.owners_of(call.args[0])
+    index = indexing.as_tuple(call.args[1])
     of_index = [call.owners_of(each) for each in index]
     return partial(indexing.indexed, source, index, of_index, call.result.shape, call.merge)
 
@@ -300,12 +313,15 @@ def _assign(call: Call) -> Deferred:
     target, index, value = call.args
     if (new := call.owners_of(value)) is None:
         return _copy(call)
-    old, index = call.owners_of(target), indexing.as_tuple(index)
+    old = call.owners_of(target)
+    index = indexing.as_tuple(index)
     return partial(indexing.assigned, old, target.shape, index, new, call.merge)
 
 
 def _join(call: Call) -> Deferred:
-    dim, ndim, parts = join_dim(call), call.result.ndim, call.args[0]
+    dim = join_dim(call)
+    ndim = call.result.ndim
+    parts = call.args[0]
     # `cat` skips an empty vector, whatever the shape of the others.
     other = [int(each.numel() > 0 or "cat" not in call.name) for each in parts]
     sizes = [x.shape[dim] if x.ndim == ndim else k for x, k in zip(parts, other, strict=True)]

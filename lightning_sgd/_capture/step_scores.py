@@ -63,7 +63,9 @@ class StepScores:
         self.has_classes = False
         self.problem: Problem | None = None
         self.error: Exception | None = None
-        self.fraction, self.num_terms, self.reached = 0.0, 0, set[int]()
+        self.fraction = 0.0
+        self.num_terms = 0
+        self.reached: set[int] = set()
         self.has_loss = self.reads_graph = self.was_missed = self.is_own_mean = False
         self.corrections: dict[int | None, float] = {}
         self.contributions: Tensor | None = None
@@ -89,15 +91,21 @@ class CheckedLoss:
     def __init__(
         self, loss: Tensor, recorder: LossRecorder, checks: LossChecks, found: StepScores
     ) -> None:
-        self.loss, self.recorder, self.checks, self.found = loss, recorder, checks, found
-        trace, self.num_samples = recorder.trace, recorder.num_samples
+        self.loss = loss
+        self.recorder = recorder
+        self.checks = checks
+        self.found = found
+        trace = recorder.trace
+        self.num_samples = recorder.num_samples
         self.parts = parts = trace.formula(loss).parts()
         terms = [part for part in parts if isinstance(part, Term)]
         if loss.grad_fn is None:
             # Only the graph shows what a loss consists of.
             if len(terms) != 1 or parts != terms or not terms[0].is_known:
                 raise deliberate(NeedsGraph())
-            self.verdict, self.terms, self.trained = Verdict(), terms, terms
+            self.verdict = Verdict()
+            self.terms = terms
+            self.trained = terms
         else:
             layouts = trace.layouts(terms)
             self.verdict = verdict = checks.verdict(loss, parts, layouts, trace)
@@ -109,7 +117,8 @@ class CheckedLoss:
                     term.lay_out(layouts[term][choice], self.num_samples)
         if trace.error is not None and self.verdict.problem is Problem.HIDDEN:
             found.error = trace.error
-        found.has_loss, found.num_terms = True, found.num_terms + len(self.trained)
+        found.has_loss = True
+        found.num_terms = found.num_terms + len(self.trained)
         found.reached |= {k for k, term in enumerate(recorder.calls) if term in terms}
         classified = (term.classified for term in self.trained if term.classified)
         found.classified = (
@@ -122,17 +131,21 @@ class CheckedLoss:
 
     def score_by_loss(self) -> None:
         """Give each sample the loss that it would have alone."""
-        found, verdict = self.found, self.verdict
+        found = self.found
+        verdict = self.verdict
         found.report(verdict.problem)
         # Scores from the other terms alone, such as the positive anchors, would misrank the samples.
         fraction = 1.0 if Problem.UNOWNED in verdict.problems else verdict.fraction
         found.fraction = max(found.fraction, fraction)
         if self.trained:
-            parts, by_sum = self.parts, self.recorder.score != "loss_per_token"
+            parts = self.parts
+            by_sum = self.recorder.score != "loss_per_token"
             by_sum &= len(self.trained) == 1
-            trace, history = self.recorder.trace, self.checks.history
+            trace = self.recorder.trace
+            history = self.checks.history
             factors = LossFactors(trace, history, parts, self.trained, verdict.is_linear, by_sum)
-            padded, corrections = factors.unpad(), factors.alone()
+            padded = factors.unpad()
+            corrections = factors.alone()
             for key, correction in factors.corrections.items():
                 found.corrections[key] = found.corrections.get(key, 1.0) * correction
             found.is_own_mean |= factors.is_own_mean
@@ -140,15 +153,18 @@ class CheckedLoss:
             # After a divergence the padding is NaN too, so that nothing can be counted.
             has_problem = (factors.is_untraceable or padded) and self.loss.isfinite()
             if has_problem and factors.is_untraceable:
-                found.problem, found.fraction = Problem.COUNT, 1.0
+                found.problem = Problem.COUNT
+                found.fraction = 1.0
             elif has_problem:
                 found.report(Problem.PADDED)
-                rest, whole = factors.without(padded), factors.without([])
+                rest = factors.without(padded)
+                whole = factors.without([])
                 found.fraction += abs(whole - rest) / (abs(whole - rest) + abs(rest) or 1.0)
                 left_out.update(padded if self.recorder.only_observes else ())
             terms = [term for term in self.terms if term not in left_out]
             losses = losses_alone(parts, terms, left_out, corrections, by_sum)
-            found.contributions, is_only_loss = None, found.scores is None
+            found.contributions = None
+            is_only_loss = found.scores is None
             if (
                 factors.is_open
                 and is_only_loss
@@ -167,7 +183,8 @@ class CheckedLoss:
 
     def score_and_weight(self, params: Sequence[Tensor], is_trial: bool) -> None:
         """Prepare a backward pass that weights the samples."""
-        found, score = self.found, self.recorder.score
+        found = self.found
+        score = self.recorder.score
         found.gradients.detach()
         if score in LOSS_SCORES:
             self.score_by_loss()
@@ -189,7 +206,8 @@ class CheckedLoss:
             self._score_calls(known, self._factors(known), params)
 
     def _add(self, scores: Tensor | None) -> None:
-        found, score = self.found, self.recorder.score
+        found = self.found
+        score = self.recorder.score
         if scores is not None:
             scores = scores.detach().float()
             combine = torch.add if callable(score) or score in LOSS_SCORES else torch.hypot
@@ -219,8 +237,10 @@ class CheckedLoss:
 
     def _score_outputs(self, is_trial: bool) -> None:
         """Measure the real gradients at the outputs of the model."""
-        graph, verdict = LossGraph(self.loss, self.num_samples), self.verdict
-        self.found.reads_graph, edges = True, graph.outputs
+        graph = LossGraph(self.loss, self.num_samples)
+        verdict = self.verdict
+        self.found.reads_graph = True
+        edges = graph.outputs
         credited = {term: term.ids for term in self.trained if term.ids is not None}
         can_probe = self.checks.can_probe and self.num_samples > 1
         # A step that sorts its samples may have left them in order when it was checked.
@@ -237,7 +257,8 @@ class CheckedLoss:
 
     def _weight_terms(self) -> None:
         """Hook the terms that the forward pass has not weighted, and the parameters that scale them."""
-        weights, gradients = self.recorder.weights, self.found.gradients
+        weights = self.recorder.weights
+        gradients = self.found.gradients
         # Weighting the denominator of one term would shift its balance with the others.
         undone = Weighted.ELEMENTS_AND_MASSES if len(self.trained) > 1 else None
         terms = [x for x in self.trained if not x.is_known or x.weighted is undone]
@@ -281,7 +302,9 @@ class CheckedLoss:
 
     def _by_rows(self, params: Sequence[Tensor], is_trial: bool) -> None:
         """Weight a loss whose terms are not all known by the rows of the model's outputs."""
-        found, verdict, score = self.found, self.verdict, self.recorder.score
+        found = self.found
+        verdict = self.verdict
+        score = self.recorder.score
         calls = {term.node: term for term in self.recorder.calls if term.is_known and term.node}
         graph = LossGraph(self.loss, self.num_samples, calls.keys())
         known = [term for node, term in calls.items() if node in graph.reached]

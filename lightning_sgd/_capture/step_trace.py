@@ -62,7 +62,9 @@ class StepTrace:
     """
 
     def __init__(self, batch: Any, rows: BatchRows) -> None:
-        self.batch, self.num_samples, self.lengths = batch, len(rows), rows.lengths
+        self.batch = batch
+        self.num_samples = len(rows)
+        self.lengths = rows.lengths
         self.reads: list[tuple[float, Formula]] = []
         self.masks: TensorTable[Callable[[Tensor], Tensor]] = TensorTable()
         self.sums: list[Tensor | None] = []
@@ -82,7 +84,8 @@ class StepTrace:
         # This runs for every call of the model, which mostly has no traced operand.
         self.names.add(name := name_of(function))
         operands = operands_of(args, kwargs)
-        parents, formulas = self.owners.table.among(operands), self.formulas.among(operands)
+        parents = self.owners.table.among(operands)
+        formulas = self.formulas.among(operands)
         if not (parents or formulas or name in _WATCHED):
             result = function(*args, **kwargs)
             self._guarded(self._note_data, name, operands, result)
@@ -113,13 +116,15 @@ class StepTrace:
         # Inside a custom autograd function, a value has no graph yet.
         if known is not None and (known.has_graph or not tensor.requires_grad):
             return known
-        value, node = tensor.detach().clone(), tensor.grad_fn
+        value = tensor.detach().clone()
+        node = tensor.grad_fn
         owner = None if tensor.ndim else sole_owner(self.owners.ids(tensor))
         if owner is None:
             return Formula(value, node, tensor.requires_grad, is_data=self._is_data(tensor))
         term = Term(value, node, tensor.requires_grad)  # of one sample, as in a loop over them
         self.credit(term, constant(owner))
-        term.denominator, term.edges = Denominator.NONE, edges_of([tensor])
+        term.denominator = Denominator.NONE
+        term.edges = edges_of([tensor])
         term.scales = self._scales.get(tensor) or ()
         term.measure(value, 1.0, self.num_samples)
         self.formulas.set(tensor, term)
@@ -187,7 +192,8 @@ class StepTrace:
         return {term: list(self._layouts(term, columns)) for term in untraced}
 
     def _layouts(self, term: Term, columns: Mapping[int, Tensor]) -> Iterator[Layout]:
-        num, rows = self.num_samples, self.owners.rows
+        num = self.num_samples
+        rows = self.owners.rows
         for dim, size in enumerate(term.shape[: 1 if num == 1 else None]):
             if dim and size % num:
                 continue
@@ -323,7 +329,8 @@ class StepTrace:
         elements = args[0]
         if not is_plain(elements) or not elements.ndim or result.numel() > _MAX_ELEMENTS:
             return False
-        ids, dims = self.owners.ids(elements), dims_of(name, args, kwargs)
+        ids = self.owners.ids(elements)
+        dims = dims_of(name, args, kwargs)
         kept = [dim for dim, size in enumerate(elements.shape) if dim not in dims and size != 1]
         if kept:
             is_term = ids is not None and ids.numel() > 1 and all(ids.shape[k] == 1 for k in kept)
@@ -335,7 +342,8 @@ class StepTrace:
         if is_term:
             values = elements != 0 if name == "count_nonzero" else elements
             term = self.add_term(result, values, ids, 1.0 if name == "mean" else None, kept)
-            term.edges, term.reducer = edges_of([elements]), result.grad_fn
+            term.edges = edges_of([elements])
+            term.reducer = result.grad_fn
             term.is_ragged = self.owners.is_ragged([elements])
             term.is_selected = self.owners.is_selected([elements])
         return is_term
@@ -366,12 +374,14 @@ class StepTrace:
         return Operation(tensors[0], name=name, function=function, arguments=arguments, spec=spec)
 
     def _end(self, operation: Operation, result: Any) -> None:
-        name, operands = operation.name, operation.operands
+        name = operation.name
+        operands = operation.operands
         if name in _CONVERSIONS and isinstance(result, (int, float)) and not operands[0].has_graph:
             self.reads.append((result, operands[0]))
         if not is_plain(result) or result.numel() > _MAX_ELEMENTS:
             return
-        value, has_graph = result.detach().clone(), any(each.has_graph for each in operands)
+        value = result.detach().clone()
+        has_graph = any(each.has_graph for each in operands)
         formula: Formula
         if name in ("detach", "data") and has_graph:  # as for a log, which must not keep the graph
             formula = Formula(value, is_data=True)

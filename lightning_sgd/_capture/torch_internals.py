@@ -32,7 +32,8 @@ def missing(*names: str) -> list[str]:
     """Return those of the names above that the installed torch lacks."""
     with torch.inference_mode(False), torch.enable_grad():
         node = torch.zeros((), device="cpu", requires_grad=True).exp().grad_fn
-    roots, absent = SimpleNamespace(torch=torch, Node=node), list(names)
+    roots = SimpleNamespace(torch=torch, Node=node)
+    absent = list(names)
     for name in names:
         with suppress(AttributeError):
             attrgetter(name)(roots)

@@ -127,7 +127,8 @@ class OwnerTracer:
         result: Any,
     ) -> None:
         """Pass the owners of a call's traced operands, its ``parents``, on to its result."""
-        results, first = results_of(name, args, result), self.table.get(args[0]) if args else None
+        results = results_of(name, args, result)
+        first = self.table.get(args[0]) if args else None
         if not results or (name == "setitem" and self.table.get(args[2]) is None):
             return
         found = trace(Call(name, function, args, kwargs, results, parents, self.table.get))

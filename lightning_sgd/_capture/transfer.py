@@ -103,7 +103,8 @@ class BatchTransfer:
 
     def begin(self, batch: Any, rows: BatchRows) -> None:
         """Start following a batch, before the first hook."""
-        self.rows, self._follower = rows, RowFollower(batch, rows)
+        self.rows = rows
+        self._follower = RowFollower(batch, rows)
         self._active.enter_context(self._follower)
 
     def end(self, batch: Any = None) -> None:
