@@ -114,7 +114,8 @@ def claims_table(claims: Sequence[Claim], folder: Path, card: str | None = None)
     """Judge claims by the results in a folder; ``card`` is the address of a method's page, with a place for its key."""
     rows = []
     for claim in claims:
-        method, judgement = find(claim.method), claim.judge_results(folder)
+        method = find(claim.method)
+        judgement = claim.judge_results(folder)
         assert method is not None, claim.method
         title = f"[{method.title}]({card.format(method.key)})" if card else method.title
         cells = (title, claim.text, f"{judgement.found} (`{claim.script}`)")

@@ -11,10 +11,8 @@ def expanded_size(
 ) -> float:
     """Sum ``size_of`` over the expanded tree, calling it once per node; infinite if a node contains itself."""
     if id(node) not in known:
-        known[id(node)], parts = (
-            math.inf,
-            node.value if isinstance(node, yaml.CollectionNode) else [],
-        )
+        known[id(node)] = math.inf
+        parts = node.value if isinstance(node, yaml.CollectionNode) else []
         parts = [x for pair in parts for x in pair] if isinstance(node, yaml.MappingNode) else parts
         known[id(node)] = float(size_of(node)) + sum(
             expanded_size(each, size_of, known) for each in parts

@@ -182,7 +182,8 @@ class _Argument:
         return value
 
     def _check_numbers(self, value: Any, given: Any) -> Any:
-        takes_floats, takes_scalar = float in self.leaves, int in self.types or float in self.types
+        takes_floats = float in self.leaves
+        takes_scalar = int in self.types or float in self.types
         one, many = ("a number", "numbers") if takes_floats else ("an integer", "integers")
         items = _items(value)
         expect(

@@ -106,7 +106,8 @@ class CsvFile:
         head = max(heads, key=_plausibility)
         if _usual_width(head) == 1 and not declared:
             head = self.head(",")
-        got, remedy = Words(f"an empty {self.name}"), "Check that the export succeeded."
+        got = Words(f"an empty {self.name}")
+        remedy = "Check that the export succeeded."
         expect(bool(head), "path", "a table with a header", got, remedy)
         header = _find_header(head)
         line = next(islice(self.lines(), header.header_end - 1, None))

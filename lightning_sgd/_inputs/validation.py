@@ -114,9 +114,11 @@ def expect_one_of(
         return
     texts = [word for word in words if isinstance(word, str)]
     # The cut-off finds abbreviations such as bf16, and leaves out words that share only some letters.
-    cutoff, numbers = 0.5, re.findall(r"\d+", str(value))
+    cutoff = 0.5
+    numbers = re.findall(r"\d+", str(value))
     if numbers and re.search(r"\d", "".join(texts)):  # another number is no misspelling
-        cutoff, texts = 0.0, [x for x in texts if re.findall(r"\d+", x) == numbers]
+        cutoff = 0.0
+        texts = [x for x in texts if re.findall(r"\d+", x) == numbers]
     remedy = suggestion(value, texts, cutoff) or remedy
     expect(False, argument, f"one of {', '.join(map(str, words))}", value, remedy)
 

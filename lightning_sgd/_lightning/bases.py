@@ -153,7 +153,8 @@ class TrainerDDPStrategy(DDPStrategy):
         ):
             raise TypeError(_needs_trainer(self))
         expect_supported(accelerator, self)
-        self._accelerator, self._base_class = accelerator, matching(accelerator, DDPStrategy)
+        self._accelerator = accelerator
+        self._base_class = matching(accelerator, DDPStrategy)
 
 
 # Fabric would call our strategies and their names invalid, without the reason; this lets the setter above give it.

@@ -69,7 +69,8 @@ class ProgressLauncher(_MultiProcessingLauncher):
         self, function: Callable[..., Any], *args: Any, trainer: Any = None, **kwargs: Any
     ) -> Any:
         """Run a function in the ranks; if SIGTERM stops them, exit as they do."""
-        self.failure, self.procs = None, []
+        self.failure = None
+        self.procs = []
         is_main = threading.current_thread() is threading.main_thread()
         is_fit = trainer is not None and trainer.state.fn == TrainerFn.FITTING
         if is_main and is_fit and signal.getsignal(signal.SIGTERM) is not None:  # else one of C
@@ -202,7 +203,8 @@ def outlive_children(strategy: Strategy) -> None:
 def connect_ranks(strategy: DDPStrategy, store: Store, timeout: timedelta | None) -> None:
     """Create the default process group as ``DDPStrategy`` does, but on a given store."""
     assert strategy.cluster_environment is not None
-    backend, device = require(strategy, "_get_process_group_backend")(), strategy.root_device
+    backend = require(strategy, "_get_process_group_backend")()
+    device = strategy.root_device
     settings = {"timeout": timeout, "device_id": None if device.type == "cpu" else device}
     _init_dist_connection(strategy.cluster_environment, backend, store=store, **settings)  # type: ignore[arg-type]  # keywords
 

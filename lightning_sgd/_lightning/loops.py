@@ -87,7 +87,8 @@ def around_iterator_creation(
     Args:
         with_first_batch: Also while that is fetched, for a loader whose ``__iter__`` is a generator.
     """
-    loop, entered = trainer.fit_loop, ExitStack()
+    loop = trainer.fit_loop
+    entered = ExitStack()
 
     def set_up(original: Callable[[], None]) -> None:
         with entered:
@@ -180,7 +181,8 @@ def watch_hooks(
     after: Callable[[str], object],
 ) -> None:
     """Report each batch before its ``on_*_batch_start`` hooks, and each :func:`hook_name` after its call."""
-    logs, profiler = require(trainer, "_logger_connector"), require(trainer, "profiler")
+    logs = require(trainer, "_logger_connector")
+    profiler = require(trainer, "profiler")
     patches.wrap(logs, "on_batch_start", lambda start, x, *rest: start(x, *rest) or on_batch(x))
     patches.wrap(profiler, "stop", lambda stop, name: stop(name) or after(name))
 

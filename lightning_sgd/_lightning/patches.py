@@ -102,7 +102,8 @@ _STACKS: WeakValueDictionary[tuple[int, str], _Stack] = WeakValueDictionary()
 
 class _Patch:
     def __init__(self, owner: object, name: str) -> None:
-        self.owner, self.name = owner, name
+        self.owner = owner
+        self.name = name
         self.original = require(owner, name)
         if isdatadescriptor(getattr(type(owner), name, None)):
             raise _unsupported(owner, name, "is a property and cannot be patched")
@@ -132,7 +133,8 @@ class _Patch:
         del self.stack[index]
 
     def _store(self, value: object) -> None:
-        owner, name = self.owner, self.name
+        owner = self.owner
+        name = self.name
         if isinstance(owner, type):
             if value is not _Absent:
                 setattr(owner, name, value)

@@ -127,7 +127,8 @@ def restart_batches(trainer: Trainer, num_skipped: int = 0) -> None:
     fetcher = require(trainer.fit_loop, "_data_fetcher")
     fetcher.__iter__()  # `iter` would bypass the patch of `around_iterator_creation`
     if num_skipped:
-        fetcher.fetched, fetcher.done = num_skipped, num_skipped >= fetcher.length
+        fetcher.fetched = num_skipped
+        fetcher.done = num_skipped >= fetcher.length
 
 
 def discard_batches(trainer: Trainer, count: int) -> None:

@@ -42,7 +42,8 @@ def mark_sigterm_received(trainer: Trainer) -> None:
 def sigterm_exception(trainer: Trainer, code: int = EXIT_CODE) -> SystemExit:
     """Return Lightning's exception for SIGTERM with an exit code, which not every release takes as an argument."""
     exception = matching(trainer, SIGTERMException)()
-    exception.code, exception.args = code, (code,)
+    exception.code = code
+    exception.args = (code,)
     return exception
 
 

@@ -151,7 +151,8 @@ def measured_inputs(run: Mapping[str, float], device: str = "cpu") -> dict[str, 
     """Turn what a run has recorded into attributes of :class:`Training`, without those that are unknown or invalid."""
     found = {name: x for name, x in run.items() if 1e-12 < x < 1e18}
     counts = {name: int(x) for name, x in found.items() if x % 1 == 0}
-    ranks, nodes = counts.get("ranks", 0), counts.get("nodes", 1)
+    ranks = counts.get("ranks", 0)
+    nodes = counts.get("nodes", 1)
     links = "bandwidth", "latency", "intra_node_bandwidth"
     integers = "parameters", "frozen_parameters", "batch_size", "accumulated"
     sizes = (
@@ -268,7 +269,8 @@ class Plan:
         """Seconds per step for which rounds occupy the device."""
         if self.is_exact:
             return 0.0
-        run, num_shards = self.training, self.ranks_per_replica if self.is_sharded else 1
+        run = self.training
+        num_shards = self.ranks_per_replica if self.is_sharded else 1
         size = run.parameters / num_shards / self.fragments
         seconds = encoding_seconds(size, self.compression, run.device)
         return seconds * self.fragments / self.choice.period
@@ -276,7 +278,8 @@ class Plan:
     @property
     def buffer_bytes(self) -> float:
         """Mean size of the buffers in a step of DDP, or in a round; overlap combines them only to evaluate."""
-        run, size = self.training, self.training.changing_bytes
+        run = self.training
+        size = self.training.changing_bytes
         if self.is_exact or self.overlaps or (size and not run.buffer_bytes):
             return run.buffer_bytes * (self.is_exact and not self.is_sharded)
         if self.compression is not None:
@@ -287,7 +290,8 @@ class Plan:
     @property
     def other_seconds(self) -> float:
         """Seconds per step for buffers and sparse gradients, which nothing hides."""
-        run, size = self.training, self.buffer_bytes
+        run = self.training
+        size = self.buffer_bytes
         if self.is_exact:  # sizes, indices and values are gathered
             gather = run.sparse_bytes and (run.ranks - 1) * run.link.seconds(run.sparse_bytes, 3)
             return run.broadcast_seconds(size) + gather
@@ -332,8 +336,10 @@ class Plan:
     @property
     def memory(self) -> int:
         """Bytes per rank in float32 with Adam, without activations."""
-        run, k = self.training, self.ranks_per_replica
-        copies, feedback = TRAINING_COPIES + self.method.copies, 0.0
+        run = self.training
+        k = self.ranks_per_replica
+        copies = TRAINING_COPIES + self.method.copies
+        feedback = 0.0
         if self.compression is not None:
             # The weights at the start of the round; overlap keeps them anyway.
             copies += self.choice.strategy == "local_sgd"
@@ -438,7 +444,8 @@ def list_plans(today: Training, known_batch: int) -> list[Plan]:
         today: The run; the first plan has exact gradients and its batch.
         known_batch: Samples of a step in the run that was measured, perhaps on other ranks.
     """
-    before, scale = today.samples_per_step, today.noise_scale
+    before = today.samples_per_step
+    scale = today.noise_scale
     factors = [1.0] if scale is None else factors_towards(scale, before)
     plans = []
     for accumulated in (factor * today.accumulated for factor in factors):
@@ -457,7 +464,8 @@ def list_plans(today: Training, known_batch: int) -> list[Plan]:
 
 
 def _ddp(run: Training) -> tuple[Costs, Choice]:
-    size, replicas = run.dense_bytes, run.replicas()
+    size = run.dense_bytes
+    replicas = run.replicas()
     # One ring over all ranks has the rate of its slowest link, and the hops of both levels.
     costs = Link(0.0, run.link.rate).costs(run.ranks, size)
     levels = (replicas.between, run.num_nodes), (replicas.inside, run.gpus_per_node)

@@ -167,7 +167,8 @@ def _probe_local(folder: str) -> None:
 
 
 def _probe_remote(folder: str) -> None:
-    files, probe = get_filesystem(folder), f"{folder.rstrip('/')}/.{secrets.token_hex(8)}.part"
+    files = get_filesystem(folder)
+    probe = f"{folder.rstrip('/')}/.{secrets.token_hex(8)}.part"
     files.makedirs(folder, exist_ok=True)
     files.pipe_file(probe, b"0")
     try:

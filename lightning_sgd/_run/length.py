@@ -58,7 +58,8 @@ def num_training_epochs(trainer: Trainer) -> float:
     """Return the total number of epochs: fractional if ``max_steps`` cuts the last one short, infinite if unknown."""
     if trainer.max_steps < 0 or math.isinf(trainer.num_training_batches):
         return _limit(trainer.max_epochs)
-    steps, batches = trainer.global_step, num_batches_done(trainer)
+    steps = trainer.global_step
+    batches = num_batches_done(trainer)
     if steps and not trainer.lightning_module.automatic_optimization:
         # Only the run so far tells how many steps a batch makes.
         return _run_until(trainer, trainer.max_steps * batches / steps)[0]
@@ -74,7 +75,8 @@ def run_progress(trainer: Trainer) -> float:
     """Return the fraction of the run that precedes the current training batch; 0 if the run has no limit."""
     fractions = [trainer.global_step / _limit(trainer.max_steps)]
     # By position in the data, which stays valid if epochs differ in length or a batch makes several steps.
-    epoch, max_epochs = trainer.current_epoch, _limit(trainer.max_epochs)
+    epoch = trainer.current_epoch
+    max_epochs = _limit(trainer.max_epochs)
     if math.isfinite(length := _epoch_steps(trainer, trainer.accumulate_grad_batches)):
         position = trainer.fit_loop.batch_idx // trainer.accumulate_grad_batches
         fractions.append((epoch * length + position) / (max_epochs * length))
@@ -124,7 +126,8 @@ def _run_until(trainer: Trainer, max_steps: float) -> tuple[float, float]:
     for length in _steps_by_epoch(trainer):
         if epochs + 1 >= max_epochs or steps + length >= max_steps:
             break
-        epochs, steps = epochs + 1, steps + length
+        epochs = epochs + 1
+        steps = steps + length
     if not length or not max_epochs:
         return epochs, steps
     total = steps + (max_epochs - epochs) * length

@@ -8,7 +8,8 @@ import re
 from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 
-MANIFEST, VERSION = "lightning_sgd.json", 1
+MANIFEST = "lightning_sgd.json"
+VERSION = 1
 PARTS = r"parts-[0-9a-f]{16}"
 """Name of the subfolder with the parts of the ranks; every save chooses a new one."""
 

@@ -17,7 +17,8 @@ from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._run.run import Run
 from lightning_sgd._tensors.batches import clone_batch, leaves
 
-TRAIN, VALIDATION = "on_train_batch_start", "on_validation_batch_start"
+TRAIN = "on_train_batch_start"
+VALIDATION = "on_validation_batch_start"
 
 
 def observe(trainer: Trainer, preprocessing: Iterable[str] = ()) -> StepObserver:
@@ -51,7 +52,8 @@ class StepObserver:
         self.modes: dict[nn.Module, bool] = {}
         self.requests: list[Callable[[], None]] = []
         self._trainer: Any = trainer  # connectors set attributes that the class does not declare
-        self._called, self._announced = set[str](), set[str]()
+        self._called: set[str] = set()
+        self._announced: set[str] = set()
         self._waiting: list[str] = []  # hooks that the current batch has yet to pass
         self._has_changed: Callable[[], bool] = bool
         self._batch: Any = None
@@ -108,9 +110,12 @@ class StepObserver:
     def _watch(self, batch: Any) -> None:
         """Note the state before the next hook, or release the batch if no further hook needs watching."""
         if self.preprocessing.issuperset(self._waiting):
-            self._waiting, self._batch, self._has_changed = [], None, bool
+            self._waiting = []
+            self._batch = None
+            self._has_changed = bool
             return
-        self._batch, by_value = batch, self._waiting[0] not in self._called
+        self._batch = batch
+        by_value = self._waiting[0] not in self._called
         self._has_changed = _detector(batch, self._trainer.lightning_module, by_value)
 
     def _before_step(self, original: Callable[..., None], *args: Any) -> None:

@@ -62,7 +62,8 @@ def random_states_kept(devices: Iterable[torch.device]) -> Iterator[None]:
 
     Lightning's ``isolate_rng`` omits MPS, initializes every GPU, and has no ``finally``.
     """
-    python, numpy = random.getstate(), np.random.get_state()  # noqa: NPY002  # as above
+    python = random.getstate()
+    numpy = np.random.get_state()  # noqa: NPY002  # as above
     try:
         with torch_generators_kept(devices):
             yield
@@ -99,7 +100,8 @@ class PendingRandomStates:
         fetches_as_before: Callable[[], bool],
     ) -> None:
         self._fetches_as_before = fetches_as_before
-        self.states, self._device = states, trainer.strategy.root_device
+        self.states = states
+        self._device = trainer.strategy.root_device
         loop = checkpoint.get("loops", {}).get("fit_loop", {})
         progress = loop.get("epoch_loop.batch_progress", {})
         epochs = loop.get("epoch_progress", {}).get("total", {})
@@ -108,7 +110,8 @@ class PendingRandomStates:
         current = progress.get("current", {})
         self._is_before_batches = is_in_epoch and not current.get("ready", 1)
         self._is_between_batches = current.get("ready") == current.get("processed")
-        self._is_restored, self._patches = False, Patches()
+        self._is_restored = False
+        self._patches = Patches()
         self._restore_in_time(trainer)
 
     def current(self) -> Mapping[str, Any]:
@@ -164,7 +167,8 @@ class PendingRandomStates:
             if self.is_between_epochs:  # the run is now where the original was
                 self.release()
             elif not self._precede_fetch:
-                self.states, self._is_restored = random_states(self._device), False
+                self.states = random_states(self._device)
+                self._is_restored = False
             return results
 
         # Lightning has no hook before an iterator is created.

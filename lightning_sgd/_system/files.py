@@ -72,7 +72,10 @@ class Window(io.RawIOBase):
     """
 
     def __init__(self, stream: IO[bytes], offset: int, length: int) -> None:
-        self._stream, self._offset, self._length, self._position = stream, offset, length, 0
+        self._stream = stream
+        self._offset = offset
+        self._length = length
+        self._position = 0
 
     def readable(self) -> bool:
         """Return true."""

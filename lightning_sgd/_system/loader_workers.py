@@ -19,7 +19,8 @@ from weakref import proxy
 
 from torch.utils.data import DataLoader
 
-PARENT_POLL_SECONDS, EXIT_SECONDS = 0.5, 1.0
+PARENT_POLL_SECONDS = 0.5
+EXIT_SECONDS = 1.0
 
 START_METHODS = ("fork", "spawn") if hasattr(signal, "SIGRTMIN") else ()
 """Not forkserver, whose server dies of the signal and is shared with other code."""
@@ -45,7 +46,8 @@ class Process(multiprocessing.Process):
 
 def shielded_context(context: Any) -> Any:
     """Return a copy of a context that shields the workers, which keep their class."""
-    shielded, make = copy.copy(context), context.Process
+    shielded = copy.copy(context)
+    make = context.Process
     shielded.Process = make if getattr(make, "func", None) is _make else partial(_make, make)
     return shielded
 
@@ -61,7 +63,8 @@ def _shield(process: Any) -> Any:
         if {"index_queue", "init_fn"} <= call.arguments.keys() and "start" not in vars(process):
             signals = {*shielded_signals, signal.SIGRTMIN}
             call.arguments["init_fn"] = partial(_prepare, signals, call.arguments["init_fn"])
-            process._args, process.start = call.args, partial(_start, process, signals)
+            process._args = call.args
+            process.start = partial(_start, process, signals)
     return process
 
 

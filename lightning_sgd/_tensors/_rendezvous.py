@@ -48,7 +48,10 @@ class Rendezvous:
 
     def __init__(self, rank: int, device: torch.device) -> None:
         self.awaited_in: str | None = None
-        self._rank, self._device, self._position, self._cause = rank, device, "", ""
+        self._rank = rank
+        self._device = device
+        self._position = ""
+        self._cause = ""
         self._prefix = f"lightning_sgd/guard{_store().add(f'lightning_sgd/guards/{rank}', 1)}"
         self._num_rounds = self._num_steps = 0
         self._has_met = self._is_leased = False
@@ -61,7 +64,8 @@ class Rendezvous:
 
     def enter(self, position: str, ends_step: bool) -> None:
         """Begin a hook, whose ``position`` is unique and equal on all ranks."""
-        self._position, self._has_met = position, False
+        self._position = position
+        self._has_met = False
         self._num_steps += ends_step
         self._is_leased = ends_step and self._num_steps in self._leased_steps
 
@@ -70,7 +74,8 @@ class Rendezvous:
         """End a hook, with the collectives that other ranks still expect in it."""
         self._honor_lease()
         if self._has_met or self.awaited_in == self._position:
-            self._has_met, self.awaited_in = False, None
+            self._has_met = False
+            self.awaited_in = None
             self._exchange_flag()
 
     @foreign_code
@@ -83,7 +88,8 @@ class Rendezvous:
             self._exchange_flag()
             if self._rank == 0:
                 _store().delete_key(self._key)
-            self._has_met, self._num_rounds = True, self._num_rounds + 1
+            self._has_met = True
+            self._num_rounds = self._num_rounds + 1
         else:
             self._exchange_flag()
 
@@ -100,7 +106,8 @@ class Rendezvous:
         lease = [(x.shape, x.dtype, x.device, group) for x, group in parts]
         if not (self._is_leased and lease == self._lease and every == self._leased_steps.step):
             self.meet()
-            self._lease, first = lease, self._num_steps
+            self._lease = lease
+            first = self._num_steps
             self._leased_steps = range(first, first + LEASE_LENGTH * every, every)
         self._is_leased = False
 

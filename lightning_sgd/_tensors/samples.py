@@ -49,7 +49,8 @@ def packed_lengths(batch: Any) -> Tensor | None:
     fields = {place[-1]: tensor for place, tensor in tensors_in(batch).items() if place}
     if "cu_seq_lens_q" in fields:
         return fields["cu_seq_lens_q"].diff().long()
-    positions, mask = fields.get("position_ids"), fields.get("attention_mask")
+    positions = fields.get("position_ids")
+    mask = fields.get("attention_mask")
     if positions is None or positions.shape[:-1] != (1,) or (mask is not None and not mask.all()):
         return None
     if any(len(fields[name]) != 1 for name in MAIN_INPUTS if name in fields):

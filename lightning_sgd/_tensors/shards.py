@@ -83,7 +83,8 @@ def first_row(tensor: Tensor) -> int:
 def own_rows(like: Tensor, total: int) -> slice:
     """Return this rank's rows of a tensor with ``total`` rows, if it is sharded as the ``DTensor`` ``like`` is."""
     mesh = like.device_mesh  # type: ignore[attr-defined]  # a DTensor
-    position, size = sum(mesh.get_coordinate()), -(-total // mesh.size())
+    position = sum(mesh.get_coordinate())
+    size = -(-total // mesh.size())
     return slice(min(position * size, total), min((position + 1) * size, total))
 
 
@@ -133,7 +134,8 @@ def copy_into(target: Tensor, source: Tensor) -> None:
         from torch.distributed.tensor import DTensor, distribute_tensor
 
         assert isinstance(target, DTensor)
-        mesh, placements = target.device_mesh, target.placements
+        mesh = target.device_mesh
+        placements = target.placements
         source = distribute_tensor(source, mesh, placements, src_data_rank=None)
     local_part(target).copy_(local_part(source))
 

@@ -179,7 +179,8 @@ class Aggregator(ABC):
         return kept, self.num_byzantine - len(dropped)
 
     def _begin(self, kept: Sequence[int] | None, num_rows: int) -> None:
-        self._kept, self._num_rows = kept, num_rows
+        self._kept = kept
+        self._num_rows = num_rows
 
     def mixing(self, gram: Tensor, num_byzantine: int) -> Tensor:
         """Compute the matrix by which the rows are multiplied before :meth:`reduce`.

@@ -15,7 +15,8 @@ class Draws:
     """
 
     def __init__(self, seed: int) -> None:
-        self.seed, self.num_calls = seed, 0
+        self.seed = seed
+        self.num_calls = 0
 
     def next_generator(self) -> torch.Generator:
         """Return the generator of the next call."""
@@ -33,4 +34,5 @@ class Draws:
         return {"seed": self.seed, "num_calls": self.num_calls}
 
     def load_state_dict(self, state: Mapping[str, int]) -> None:
-        self.seed, self.num_calls = state["seed"], state["num_calls"]
+        self.seed = state["seed"]
+        self.num_calls = state["num_calls"]

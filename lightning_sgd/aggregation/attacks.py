@@ -92,7 +92,8 @@ class ALIE(Attack):
         fits = z is None or is_finite_at_least(z, 0.0)
         expect(fits, "z", "a non-negative number", z, "1.5 is common.")
         expect_one_of(sign, Sign, "sign", "The default is −1.")
-        self.z, self.sign = z, sign
+        self.z = z
+        self.sign = sign
 
     def __call__(self, honest: Tensor, own: Tensor, generator: torch.Generator) -> Tensor:
         """Return the same row for all faulty workers."""
@@ -169,7 +170,9 @@ class OptimalFactor(Attack):
             num_evaluations,
             "The default is 16.",
         )
-        self.rule, self.direction, self.num_evaluations = rule, direction, num_evaluations
+        self.rule = rule
+        self.direction = direction
+        self.num_evaluations = num_evaluations
 
     def __call__(self, honest: Tensor, own: Tensor, generator: torch.Generator) -> Tensor:
         """Return the same row for all faulty workers."""

@@ -72,7 +72,8 @@ class CenteredClipping(GramRule):
             num_iterations >= 1, "num_iterations", "at least 1", num_iterations, "The default is 3."
         )
         expect_one_of(start, Start, "start", "The default is 'previous'.")
-        self.radius, self.num_iterations = radius, num_iterations
+        self.radius = radius
+        self.num_iterations = num_iterations
         self.uses_previous_output = start == "previous"
 
     def weights(self, gram: Tensor, num_byzantine: int) -> Tensor:

@@ -31,7 +31,8 @@ class GaussianAttack(Attack):
     def __init__(self, mean: float = 0.0, std: float = 1.0) -> None:
         fits = is_finite_at_least(std, 0.0)
         expect(fits, "std", "a non-negative number", std, "The default is 1.")
-        self.mean, self.std = mean, std
+        self.mean = mean
+        self.std = std
 
     def __call__(self, honest: Tensor, own: Tensor, generator: torch.Generator) -> Tensor:
         """Return a different row for every faulty worker."""
@@ -100,7 +101,8 @@ class BitFlip(Attack):
         remedy = "The default is 1."
         expect(num_coordinates >= 1, "num_coordinates", "at least 1", num_coordinates, remedy)
         expect(bit in range(8), "bit", "from 0 to 7", bit, "The exponent has eight bits.")
-        self.num_coordinates, self.bit = num_coordinates, bit
+        self.num_coordinates = num_coordinates
+        self.bit = bit
 
     def __call__(self, honest: Tensor, own: Tensor, generator: torch.Generator) -> Tensor:
         """Return a different row for every faulty worker."""

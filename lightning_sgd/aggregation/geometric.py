@@ -71,8 +71,10 @@ class GeometricMedian(GramRule):
         fits = is_finite_at_least(tolerance, 0.0)
         expect(fits, "tolerance", "a non-negative number", tolerance, "The default is 1e-9.")
         expect_one_of(start, Start, "start", "The default is 'mean'.")
-        self.smoothing, self.num_iterations = smoothing, num_iterations
-        self.tolerance, self.start = tolerance, start
+        self.smoothing = smoothing
+        self.num_iterations = num_iterations
+        self.tolerance = tolerance
+        self.start = start
         self.centred = start == "mean"  # a start at zero needs the rows as they are
         super().__init__(num_byzantine)
         self._weigh_workers(worker_weights)

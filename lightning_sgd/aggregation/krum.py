@@ -66,7 +66,8 @@ class MultiKrum(GramRule):
                 count,
                 "Omit it to use the default.",
             )
-        self.num_selected, self.num_neighbours = num_selected, num_neighbours
+        self.num_selected = num_selected
+        self.num_neighbours = num_neighbours
 
     def check(self, num_rows: int) -> None:
         """Raise if there are fewer than 2f + 3 rows, or if ``num_selected`` or ``num_neighbours`` exceeds n − f."""

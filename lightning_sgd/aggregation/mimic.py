@@ -36,7 +36,8 @@ class Mimic(Attack):
         )
         remedy = "0 copies one worker throughout."
         expect(num_warmup_steps >= 0, "num_warmup_steps", "non-negative", num_warmup_steps, remedy)
-        self.worker, self.num_warmup_steps = worker, num_warmup_steps
+        self.worker = worker
+        self.num_warmup_steps = num_warmup_steps
         # The direction of largest spread needs whole rows; copying one can be done by columns.
         self.scope = "rows" if num_warmup_steps else "columns"
         self.num_calls = 0
@@ -49,7 +50,8 @@ class Mimic(Attack):
         expect(self.worker < len(honest), "worker", f"less than {len(honest)}", self.worker, remedy)
         if self.mean is not None and self.direction is not None:
             # Checkpoints are loaded onto the CPU.
-            self.mean, self.direction = self.mean.to(honest), self.direction.to(honest)
+            self.mean = self.mean.to(honest)
+            self.direction = self.direction.to(honest)
         if self.num_calls < self.num_warmup_steps:
             self._learn(honest, generator)
         elif self.direction is not None:
@@ -62,7 +64,8 @@ class Mimic(Attack):
         share = 1 / self.num_calls
         if self.mean is None or self.direction is None:
             drawn = torch.randn(honest.shape[1], generator=generator, device=generator.device)
-            self.mean, self.direction = torch.zeros_like(honest[0]), drawn.to(honest)
+            self.mean = torch.zeros_like(honest[0])
+            self.direction = drawn.to(honest)
         # Running means with weight 1/t, which start from the first rows alone.
         self.mean = torch.lerp(self.mean, honest.mean(dim=0), share)
         centred = honest - self.mean

@@ -33,7 +33,8 @@ class PreAggregated(Aggregator):
     """
 
     def __init__(self, steps: Sequence[PreAggregator], rule: Aggregator) -> None:
-        self.steps, self.rule = list(steps), rule
+        self.steps = list(steps)
+        self.rule = rule
         expect(bool(steps), "steps", "non-empty", steps, "Use the rule by itself.")
         remedy = "It mixes workers; use NNM, or a rule that treats all workers equally."
         named = all(step.keeps_workers for step in self.steps) or not rule.names_workers
@@ -63,7 +64,8 @@ class PreAggregated(Aggregator):
         for step in self.steps:
             matrix = self._step_matrix(step, gram, num_byzantine)
             # Mapped rows MX have the Gram matrix MGMᵀ, so that they never exist as a whole.
-            gram, product = matrix @ gram @ matrix.mT, matrix @ product
+            gram = matrix @ gram @ matrix.mT
+            product = matrix @ product
         return self.rule._matrix(gram, num_byzantine) @ product
 
     def _step_matrix(self, step: PreAggregator, gram: Tensor, num_byzantine: int) -> Tensor:

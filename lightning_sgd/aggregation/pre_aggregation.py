@@ -149,7 +149,8 @@ class Bucketing(PreAggregator):
     def __init__(self, bucket_size: int = 2, seed: int = 0) -> None:
         remedy = "Two is the usual choice."
         expect(bucket_size >= 1, "bucket_size", "at least 1", bucket_size, remedy)
-        self.bucket_size, self.draws = bucket_size, Draws(seed)
+        self.bucket_size = bucket_size
+        self.draws = Draws(seed)
 
     def num_rows(self, num_rows: int) -> int:
         """Return ⌈n/s⌉."""

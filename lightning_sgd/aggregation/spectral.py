@@ -97,8 +97,11 @@ class SpectralFilter(GramRule):
                 factor,
                 "Values below 1 filter out honest rows.",
             )
-        self.stop, self.sigma0, self.gamma = stop, sigma0, gamma
-        self.noise_factor, self.mode = noise_factor, mode
+        self.stop = stop
+        self.sigma0 = sigma0
+        self.gamma = gamma
+        self.noise_factor = noise_factor
+        self.mode = mode
         self.draws = Draws(seed)
         self._lambda: float | None = None
 

@@ -134,12 +134,15 @@ class AppliedWeights:
 
 def _rebuild_chain(parts: dict[str, Weight]) -> tuple[Weight | None, int]:
     """Return the result of weight norm, spectral norm or both, and their number; ``None`` for any other parts."""
-    weight, length = parts.pop("original", None), 0
+    weight = parts.pop("original", None)
+    length = 0
     if parts.keys() >= {"original0", "original1"}:
-        weight, length = _weight_normalized(parts.pop("original1"), parts.pop("original0")), 1
+        weight = _weight_normalized(parts.pop("original1"), parts.pop("original0"))
+        length = 1
     vectors = [parts.pop(f"{length}.{name}", None) for name in ("_u", "_v")]
     if weight and vectors[0] and vectors[1]:
-        weight, length = _spectrally_normalized(weight, vectors[0], vectors[1]), length + 1
+        weight = _spectrally_normalized(weight, vectors[0], vectors[1])
+        length = length + 1
     return (weight if length and not parts else None), length
 
 
@@ -158,7 +161,8 @@ def _pruned(original: Weight, mask: Weight) -> Weight | None:
 
 def _weight_normalized(direction: Weight, magnitude: Weight) -> Weight | None:
     """The norm is over the dimensions in which the magnitudes have size 1."""
-    shape, sizes = direction.shape, magnitude.shape or [1] * len(direction.shape)
+    shape = direction.shape
+    sizes = magnitude.shape or [1] * len(direction.shape)
     dims = [dim for dim, size in enumerate(sizes) if size == 1]
     fits = len(sizes) == len(shape) and all(a in (1, b) for a, b in zip(sizes, shape, strict=True))
     if not (fits and len(dims) >= max(1, len(shape) - 1)):

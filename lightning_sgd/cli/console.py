@@ -46,7 +46,9 @@ class Block(logging.Filter):
         elif moment := getattr(record, "moment", None):
             heading = HEADING if moment == "start" else END_HEADING
             above = "" if heading == self._heading else f"{heading}\n"
-            record.msg, record.args, self._heading = above + indent(text, "  "), (), heading
+            record.msg = above + indent(text, "  ")
+            record.args = ()
+            self._heading = heading
         return REPEATED.match(text) is None
 
 

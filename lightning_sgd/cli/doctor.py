@@ -35,7 +35,9 @@ if TYPE_CHECKING:
 
 ADVISORY = "GHSA-w37p-236h-pfx3"
 MALICIOUS = (Version("2.6.2"), Version("2.6.3"))
-SAFE_CHECKPOINTS, SAFE_RESUME, SAFE_TORCH = Version("2.6.6"), Version("2.6"), Version("2.10")
+SAFE_CHECKPOINTS = Version("2.6.6")
+SAFE_RESUME = Version("2.6")
+SAFE_TORCH = Version("2.10")
 TESTED = {"Python": ("3.11", "3.15"), "torch": ("2.9", "2.13", "2.16")}
 """The minor versions of the stacks in ``docs/compatibility.md``, oldest first."""
 STYLES: dict[Level, str] = {"ok": "green", "warning": "yellow", "problem": "bold red"}
@@ -54,7 +56,8 @@ def examine(configs: Sequence[str] = (), dry_run: bool = True) -> None:
     Raises:
         SystemExit: With code 1 if there is a problem.
     """
-    console, problems = terminal(), 0
+    console = terminal()
+    problems = 0
     parser = about_parser()
     findings = [*examine_machine(), parser]
     if configs and parser.level != "problem":
@@ -287,8 +290,10 @@ def about_strategy(trainer: Trainer, ranks: int | None = None) -> Diagnosis:
     from lightning_sgd.strategies._weights.replica_layout import replica_size
     from lightning_sgd.strategies.elastic_local_sgd.lighthouse import import_torchft
 
-    strategy, ranks = trainer.strategy, ranks or trainer.world_size
-    name, cores = type(strategy).__name__, os.cpu_count() or 1
+    strategy = trainer.strategy
+    ranks = ranks or trainer.world_size
+    name = type(strategy).__name__
+    cores = os.cpu_count() or 1
     count = f"{ranks} rank{'s' if ranks > 1 else ''}"
     alone = ranks == 1
     try:
@@ -303,7 +308,8 @@ def about_strategy(trainer: Trainer, ranks: int | None = None) -> Diagnosis:
     except ValueError as error:
         return Diagnosis("problem", "strategy", f"{name} on {count}: {error}")
     if isinstance(strategy, ElasticLocalSGDStrategy):
-        alone, count = False, f"{count} per replica"
+        alone = False
+        count = f"{count} per replica"
         try:
             import_torchft()
         except ImportError as error:  # a single replica trains without it

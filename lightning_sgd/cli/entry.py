@@ -67,7 +67,8 @@ def _let_ranks_restart_the_launcher() -> None:
     module = sys.modules["__main__"]
     loader = getattr(module.__spec__, "loader", None)
     if isinstance(loader, zipimporter):
-        sys.argv[0], module.__spec__ = loader.archive, None
+        sys.argv[0] = loader.archive
+        module.__spec__ = None
         del module.__file__  # a path inside the archive, which spawned processes would try to open
 
 

@@ -42,7 +42,8 @@ def diagnose(error: Exception, cli: LightningCLI) -> None:
     raised = RAISED.search(trace.rpartition("Traceback (most recent call last):")[2])
     if raised is None:
         return
-    kind, message = raised[1], " ".join(raised[2].split())
+    kind = raised[1]
+    message = " ".join(raised[2].split())
     if kind in EXPLAINED or SELF_EXPLANATORY.match(message):
         raise InputError(message) from error
     if hook := NO_LOADER.search(message):
@@ -76,5 +77,6 @@ def reject_unsafe_download(url: str) -> None:
 
 def _resolved_path(cli: LightningCLI) -> str:
     """Return the file behind a name such as ``last``, even if only a forked rank has resolved it."""
-    given, command = config_value(cli, "ckpt_path"), TrainerFn(cli.subcommand)
+    given = config_value(cli, "ckpt_path")
+    command = TrainerFn(cli.subcommand)
     return str(cli.trainer.ckpt_path or resolve_checkpoint_path(cli.trainer, command, given))

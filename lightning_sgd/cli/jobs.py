@@ -110,7 +110,8 @@ class _Running:
     """A job that has been started in a scratch folder."""
 
     def __init__(self, job: Job) -> None:
-        self._job, self._start = job, time.monotonic()
+        self._job = job
+        self._start = time.monotonic()
         self._scratch = tempfile.TemporaryDirectory(ignore_cleanup_errors=True)
         job.log.parent.mkdir(parents=True, exist_ok=True)
         job.log.write_bytes(b"")

@@ -49,7 +49,8 @@ def one_line(message: str, settings: Sequence[Setting], command: str) -> str:
         option = keys[-1][1].removeprefix(f"{command}.")
         detail = message[keys[-1].end() :]  # of nested messages only the innermost tells the cause
     else:
-        option, detail = "", message
+        option = ""
+        detail = message
     return (
         _missing_arguments(detail, option, command)
         or _refused_value(detail, option, settings)

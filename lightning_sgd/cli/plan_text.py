@@ -31,7 +31,9 @@ class Decision(NamedTuple):
 
 def explain(plan: Plan, today: Plan) -> list[Decision]:
     """Return each decision with its formula and its paper."""
-    training, choice, scale = plan.training, plan.choice, plan.training.noise_scale
+    training = plan.training
+    choice = plan.choice
+    scale = plan.training.noise_scale
     method = plan.method
     why = f"ranks wait {method.waiting} = {_time(choice.waiting)} per step"
     if plan.is_exact:
@@ -106,7 +108,8 @@ def _topology(plan: Plan) -> Decision:
     if plan.compression is not None:
         return Decision("topology", "all-to-all", (f"({n}+1)" if plan.uses_nccl else "2") + rest)
     if plan.is_exact and 1 < plan.training.num_nodes < plan.training.ranks:
-        n, rest = "m", rest.replace(" = R", " + hops inside a node = R")
+        n = "m"
+        rest = rest.replace(" = R", " + hops inside a node = R")
     if plan.uses_nccl:
         return Decision("topology", "trees", f"2⌈log₂ {n}⌉{rest}", "Sanders et al. 2009")
     return Decision("topology", "ring", f"2({n}−1){rest}", "Patarasuk, Yuan 2009")
@@ -114,7 +117,8 @@ def _topology(plan: Plan) -> Decision:
 
 def describe(plan: Plan, today: Plan) -> str:
     """Return time, memory and traffic, and what the letters of the formulas stand for."""
-    run, baseline = plan.training, today.method.name
+    run = plan.training
+    baseline = today.method.name
     checked = "step times confirmed in the network lab" if plan.is_measured else "not measured"
     before = f", with {baseline} and the current batch size {_time(today.seconds)}"
     nodes = f" on m = {run.num_nodes} node{'s' * (run.num_nodes > 1)}" * (run.gpus_per_node > 1)
@@ -200,7 +204,8 @@ def _time(seconds: float) -> str:
 
 def to_yaml(plan: Plan, today: Plan) -> str:
     """Return the lines to add to a configuration."""
-    run, lines = plan.training, []
+    run = plan.training
+    lines = []
     if run.gpus_per_node > 1:
         lines += [f"num_nodes: {run.num_nodes}", f"devices: {run.gpus_per_node}"]
     if run.accumulated != today.training.accumulated:

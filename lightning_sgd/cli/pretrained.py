@@ -17,7 +17,8 @@ from lightning_sgd.report.files import ReportError, open_binary, read_text
 if TYPE_CHECKING:
     from pathlib import Path
 
-SAFETENSORS, INDEX = ".safetensors", ".index.json"
+SAFETENSORS = ".safetensors"
+INDEX = ".index.json"
 PATTERNS = (
     f"model{SAFETENSORS}",
     f"*{SAFETENSORS}{INDEX}",

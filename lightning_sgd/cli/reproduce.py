@@ -137,7 +137,9 @@ def _run_missing(
     """Run the scripts without a sound result, and name those that fail."""
     left = [script for script in scripts if _fault(script, folder, quick)]
     jobs = [_job(script, folder, quick, data) for script in left]
-    out, num_kept, failed = console(), len(scripts) - len(left), []
+    out = console()
+    num_kept = len(scripts) - len(left)
+    failed = []
     if num_kept:
         kept = f"Reusing {num_kept} of {len(scripts)} results"
         out.out(f"{kept}; to rerun one, delete its JSON file in {folder}.", highlight=False)

@@ -56,7 +56,8 @@ from lightning_sgd.report.scan import MAX_BARS, Scan, save_scan
 if TYPE_CHECKING:
     from lightning_sgd.cli.training import CommandLine
 
-NUM_IMAGES, NUM_CLEAN = 256, 64
+NUM_IMAGES = 256
+NUM_CLEAN = 64
 ON_CPU = {"accelerator": "cpu", "devices": "1", "num_nodes": "1", "strategy": "auto"}
 # A logger would replace the files of the run. Nothing here is left to the global seed.
 TRAINER = {**ON_CPU, "precision": "32-true", "logger": "false"}
@@ -74,7 +75,8 @@ def scan(
         reference: Files with the weights of clean models, or folders of such files, to compare those predictions with.
         device: Where the model runs, such as ``cuda:1``.
     """
-    clean, place = _files(reference), _device(device)
+    clean = _files(reference)
+    place = _device(device)
     out = console()
     with _local(ckpt_path) as file:
         read_checkpoint(file)
@@ -170,7 +172,8 @@ def _clean_batch(built: CommandLine) -> Any:
         loader = DataLoader(
             loader.dataset, batch_sampler=[[indices[k] for k in chosen]], **settings
         )
-    trainer, batch = built.trainer, next(iter(loader))
+    trainer = built.trainer
+    batch = next(iter(loader))
     trainer.validating = True
     hooks = {
         "on_before_batch_transfer": (),
@@ -203,7 +206,8 @@ def _scan(
     class_dim: int | None,
 ) -> Scan:
     """Run noise titration, and leave the module with the weights of ``file``."""
-    settings, images = TitrationSettings(SIGMAS), _noise_like(samples)
+    settings = TitrationSettings(SIGMAS)
+    images = _noise_like(samples)
     classifier = classifier.for_rows(torch.arange(NUM_IMAGES) % len(samples), len(samples))
     curves = []
     # By itself: the classifier may be a function around the module.

@@ -135,7 +135,8 @@ def name_source(text: str, settings: Sequence[Setting]) -> str:
 
 def _check_encoding(file: str) -> None:
     """Reject a UTF-8 file that LightningCLI would misread: it uses the locale's encoding, often cp1252 on Windows."""
-    content, encoding = Path(file).read_bytes(), locale.getpreferredencoding(False)
+    content = Path(file).read_bytes()
+    encoding = locale.getpreferredencoding(False)
 
     def values(codec: str) -> list[object] | None:
         with suppress(UnicodeDecodeError, yaml.YAMLError):

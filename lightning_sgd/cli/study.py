@@ -101,7 +101,8 @@ def _check(study: Study, chosen: Sequence[Study], output: Path, changes: Changes
 
 def run_study(study: Study, output: Path, at_a_time: int, changes: Changes) -> list[str]:
     """Finish a study, write its results to ``output``, and return what went wrong."""
-    metric, best = study.validation_metric, "highest" if study.sign > 0 else "lowest"
+    metric = study.validation_metric
+    best = "highest" if study.sign > 0 else "lowest"
     _say(f"{study.name}: the {best} {metric} is best (mode: {study.mode}).")
     runs_so_far = progress_of(study, output, changes).runs
     if kept := {run.folder: run for run in runs_so_far if run.is_done}:
@@ -118,7 +119,8 @@ def run_study(study: Study, output: Path, at_a_time: int, changes: Changes) -> l
     except _NeverLoggedError as error:
         return [str(error)]
     results = summary.results_of(study, progress_of(study, output, changes))
-    runs, stem = results["runs"], f"study_{study.name}"
+    runs = results["runs"]
+    stem = f"study_{study.name}"
     header, *rows = table = summary.table_of(study, runs)
     columns = (Column(Text(printable(title)), overflow="fold") for title in header)
     caption = f"{study.num_seeds} seeds: mean ± standard deviation, or median" * (

@@ -212,9 +212,11 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
         try:
             super()._apply_seed()
         except ValueError as error:
-            seed, source = config_value(self, "seed_everything"), "seed_everything"
+            seed = config_value(self, "seed_everything")
+            source = "seed_everything"
             if seed is True:
-                seed, source = os.environ.get("PL_GLOBAL_SEED"), "PL_GLOBAL_SEED"
+                seed = os.environ.get("PL_GLOBAL_SEED")
+                source = "PL_GLOBAL_SEED"
             expected = f"expected an integer from 0 to {2**32 - 1}"
             raise UsageError(f"invalid value '{seed}' for '{source}': {expected}") from error
 

@@ -108,10 +108,13 @@ def inspect(file: str) -> None:
         file: A Lightning checkpoint, a saved ``state_dict``, a safetensors file or a Hugging Face folder.
     """
     files = find_weight_files(Path(file))
-    checkpoint, config = _read_shards(files), read_adapter_config(files[0])
-    stored, out = weights_in(checkpoint), console()
+    checkpoint = _read_shards(files)
+    config = read_adapter_config(files[0])
+    stored = weights_in(checkpoint)
+    out = console()
     applied = AppliedWeights(stored)
-    weights, skipped = applied.weights, _skipped(applied)
+    weights = applied.weights
+    skipped = _skipped(applied)
     pairs = list(pair_factors({name: weight.shape for name, weight in weights.items()}))
     counts = {pair: _count_experts(pair, config) for pair in pairs if min(pair.shape) > 0}
     measured: list[Measured] = []

@@ -23,7 +23,8 @@ class DistinctHyperparameters(HyperparametersMixin):
         """The hyperparameters to log. Those that clash start with ``data/`` or, failing that, ``model/``."""
         own = super().hparams_initial
         if is_instance(self, LightningModule):
-            prefix, other = "model", getattr(attached_trainer(self), "datamodule", None)
+            prefix = "model"
+            other = getattr(attached_trainer(self), "datamodule", None)
             if isinstance(other, DistinctHyperparameters):
                 return own
         else:

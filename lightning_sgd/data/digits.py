@@ -36,9 +36,12 @@ class ImagesInMemory(ResumableDataModule):
 
     def train_dataloader(self) -> ResumableDataLoader[Batch]:
         """Return the training dataloader, shuffled deterministically per epoch."""
-        dataset, (num_ranks, rank) = self.train_set, self._ranks()
+        dataset = self.train_set
+        num_ranks, rank = self._ranks()
         if self.partition_skew is not None:
-            dataset, num_ranks, rank = self._own_part(num_ranks, rank), 1, 0
+            dataset = self._own_part(num_ranks, rank)
+            num_ranks = 1
+            rank = 0
         # Lightning leaves a DistributedSampler alone and tells it the number of the epoch.
         sampler: DistributedSampler[int] = DistributedSampler(
             dataset, num_replicas=num_ranks, rank=rank, seed=self.seed

@@ -94,7 +94,8 @@ class ResumableDataLoader(DataLoader[T_co]):
             "Implement `__getitem__` and `__len__`, or let the dataset save its own position.",
         )
         if shuffle and sampler is None:
-            shuffle, sampler = False, RepeatableSampler(dataset, seed)
+            shuffle = False
+            sampler = RepeatableSampler(dataset, seed)
         super().__init__(dataset, batch_size, shuffle, sampler, *args, **kwargs)
         # Read by Lightning, which makes the loader anew on several ranks, with a sampler of its own.
         self.seed = seed
@@ -130,7 +131,8 @@ class ResumableDataLoader(DataLoader[T_co]):
             return
         self._running = True
         if is_early:
-            restored, self._is_early = restored or self._unloaded(), False
+            restored = restored or self._unloaded()
+            self._is_early = False
         if restored is not None:
             _count_the_epoch()
         try:

@@ -100,8 +100,11 @@ class FreshBatches(Dataset[Batch]):
     def __init__(
         self, teacher: Tensor, activation: Activation, batch_size: int, noise_std: float, seed: int
     ) -> None:
-        self.teacher, self.activation, self.batch_size = teacher, activation, batch_size
-        self.noise_std, self.seed = noise_std, seed
+        self.teacher = teacher
+        self.activation = activation
+        self.batch_size = batch_size
+        self.noise_std = noise_std
+        self.seed = seed
 
     def __len__(self) -> int:
         return 2**32  # numbers of batches are never used up

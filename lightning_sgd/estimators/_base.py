@@ -118,7 +118,8 @@ class GrowNetEstimator(BaseEstimator):  # type: ignore[misc]  # scikit-learn has
     def _read(self, X: Any, *, reset: bool) -> Table:
         """Validate inputs: a numeric array, or a DataFrame that may have categorical columns."""
         if reset:
-            self._has_names, self._table_version = _has_names(X), VERSION
+            self._has_names = _has_names(X)
+            self._table_version = VERSION
         if self._has_names and hasattr(X, "columns"):
             validate_data(self, X, reset=reset, skip_check_array=True)
             return read_table(X, self._table_version)

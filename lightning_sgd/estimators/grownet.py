@@ -221,9 +221,11 @@ class GrowNetClassifier(ClassifierMixin, GrowNetEstimator):  # type: ignore[misc
             known = dict(zip(names, by_class, strict=True))
             others, labels, shares = _weighted(others, labels, [known.get(x, 1) for x in labels])
             held_out = LabelledTable(others, self._numbers_of(labels), shares)
-        loss, num_outputs = "softmax_cross_entropy", len(self.classes_)
+        loss = "softmax_cross_entropy"
+        num_outputs = len(self.classes_)
         if num_outputs == 2:
-            loss, num_outputs = "binary_logistic", 1
+            loss = "binary_logistic"
+            num_outputs = 1
         target = self._numbers_of(y)
         self._train(table, target, loss, num_outputs, weights=weights, held_out=held_out)
         return self
@@ -331,7 +333,8 @@ class GrowNetRanker(GrowNetEstimator):
             )
         groups = _groups(group, len(table))
         table, kept, weights = _weighted(table, np.arange(len(table)), sample_weight)
-        y, groups = _numbers(y)[kept], _groups(groups[kept], len(kept))
+        y = _numbers(y)[kept]
+        groups = _groups(groups[kept], len(kept))
         self._has_groups = group is not None
         has_pairs = len(set(zip(groups, y, strict=True))) > groups.max() + 1
         remedy = "At least one group must contain rows of different relevance."
@@ -376,13 +379,15 @@ class GrowNetRanker(GrowNetEstimator):
             group: Group of each row, shape (n,).
             sample_weight: Weight of each row. A group's weight is the mean over its rows.
         """
-        scores, y = self.predict(X), _numbers(y)
+        scores = self.predict(X)
+        y = _numbers(y)
         if group is None and self._has_groups:
             warn_at_user_line(
                 "`fit` had groups, but `score` ranks all rows as one group. Pass `group`; in a hyperparameter "
                 "search, call `sklearn.set_config(enable_metadata_routing=True)` first."
             )
-        groups, weights = _groups(group, len(y)), _check_sample_weight(sample_weight, y)
+        groups = _groups(group, len(y))
+        weights = _check_sample_weight(sample_weight, y)
         parts = np.split(groups.argsort(kind="stable"), np.bincount(groups).cumsum()[:-1])
         parts = [part for part in parts if np.ptp(y[part]) > 0]
         gains = [ndcg_score(2 ** y[None, part] - 1, scores[None, part]) for part in parts]

@@ -48,7 +48,9 @@ class PlannedLR(LRScheduler):
         self.num_steps_per_call = num_steps_per_call
         self._factors = [1.0] * len(optimizer.param_groups)
         # Set before torch's constructor, which makes the first call of `step` itself.
-        self._num_steps_since_call, self._num_calls_due, self._has_told = 0, 1, False
+        self._num_steps_since_call = 0
+        self._num_calls_due = 1
+        self._has_told = False
         self._was_called = self._calls_itself = False
         self._num_beginnings = 0
         super().__init__(optimizer, last_epoch)

@@ -144,11 +144,17 @@ class BiasedSGDLR(PlannedLR):
             warn_outside_intended_use(sentence)
         # A dictionary, because a checkpoint takes no object of ours.
         self._problem = asdict(problem)
-        self.U0, self.U, self.delta, self.c = U0, U0, delta, c
-        self.min_lr, self.max_lr, self.monitor = min_lr, max_lr, monitor
+        self.U0 = U0
+        self.U = U0
+        self.delta = delta
+        self.c = c
+        self.min_lr = min_lr
+        self.max_lr = max_lr
+        self.monitor = monitor
         # A list of numbers, because a checkpoint takes no object of ours.
         self._searched: list[float] = []
-        self._has_begun, self._has_warned = False, False
+        self._has_begun = False
+        self._has_warned = False
         super().__init__(optimizer, num_steps_per_call, last_epoch)
 
     @property
@@ -158,7 +164,9 @@ class BiasedSGDLR(PlannedLR):
 
     def begin(self) -> None:
         """Reset the bound to ``U0`` and replay the schedule up to ``last_epoch``."""
-        self.U, self._searched, self._has_begun = self.U0, [], False
+        self.U = self.U0
+        self._searched = []
+        self._has_begun = False
         # The error that was measured on the way is not known any more; the present one stands for it.
         for _ in range(self.last_epoch):
             self._follow(self._choose())
@@ -179,7 +187,8 @@ class BiasedSGDLR(PlannedLR):
             )
         if measured is not None and measured != (self.delta, self.c):
             # The cached learning rate was optimal only for the previous error.
-            (self.delta, self.c), self._searched = measured, []
+            (self.delta, self.c) = measured
+            self._searched = []
         return self._choose()
 
     def state_dict(self) -> dict[str, Any]:

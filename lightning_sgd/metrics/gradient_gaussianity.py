@@ -79,7 +79,8 @@ class GradientGaussianity(ScalarMetric):
         self.settings = GaussianitySettings(
             num_directions, test, level, false_alarm_rate, num_bootstraps
         )
-        self.num_coordinates, self.seed = num_coordinates, seed
+        self.num_coordinates = num_coordinates
+        self.seed = seed
         self.add_state("rows", [], dist_reduce_fx="cat")
 
     @check_arguments

@@ -60,7 +60,8 @@ class RankMe(ScalarMetric):
     def __init__(self, eps: float = 1e-7, center: bool = False, **kwargs: Any) -> None:
         super().__init__(**kwargs)
         expect(is_finite_at_least(eps, 0.0), "eps", "at least 0", eps, "The default is 1e-7.")
-        self.eps, self.center = eps, center
+        self.eps = eps
+        self.center = center
         # Scalars take the shape of the first update by broadcasting: K is not known before.
         for name in ("gram", "total", "num_samples"):
             self.add_state(name, torch.zeros((), dtype=torch.float64), dist_reduce_fx="sum")

@@ -77,8 +77,11 @@ class TitrationScore(ScalarMetric):
         expect_one_of(score, ScoreName, "score")
         expect_confidence(gamma, temperature)
         expect_layout(class_dim, ignore_index)
-        self.ignore_index, self.class_dim = ignore_index, class_dim
-        self.score, self.gamma, self.temperature = score, gamma, temperature
+        self.ignore_index = ignore_index
+        self.class_dim = class_dim
+        self.score = score
+        self.gamma = gamma
+        self.temperature = temperature
         for name in ("joint", "changed", "confident", "all", "lost"):
             self.add_state(f"num_{name}", torch.tensor(0), dist_reduce_fx="sum")
 
@@ -98,7 +101,8 @@ class TitrationScore(ScalarMetric):
             warn_if_probabilities(logits, "pass the logits instead")
         probabilities = (labels.logits(logits.detach()) / self.temperature).softmax(dim=1)
         confidences, classes = (each[labels.mask] for each in probabilities.max(dim=1))
-        is_confident, has_changed = confidences > self.gamma, classes != labels.classes[labels.mask]
+        is_confident = confidences > self.gamma
+        has_changed = classes != labels.classes[labels.mask]
         self.num_joint += (is_confident & has_changed).sum()
         self.num_changed += has_changed.sum()
         self.num_confident += is_confident.sum()

@@ -100,7 +100,8 @@ class TeacherStudent(DistinctHyperparameters, LightningModule):
         expect_one_of(init, Init, "init")
         remedy = "The student needs at least as many neurons as the teacher."
         expect_whole(num_students, num_teachers, "num_students", remedy)
-        self.loss, self.activation = loss, activation
+        self.loss = loss
+        self.activation = activation
         generator = torch.Generator().manual_seed(seed)
         teacher = make_teacher(dim, num_teachers, separation, generator)
         students = initial_students(teacher, num_students, init, generator)

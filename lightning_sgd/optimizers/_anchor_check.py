@@ -11,10 +11,12 @@ from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd._tensors.devices import sample_about
 from lightning_sgd.optimizers._versions import Version
 
-NUM_TENSORS, SAMPLE_SIZE = 4, 64
+NUM_TENSORS = 4
+SAMPLE_SIZE = 64
 """How many parameters are sampled, and about how many elements of each."""
 
-MIN_JUMP_TO_PROGRESS, MIN_JUMP_TO_NORM = 3, 0.1
+MIN_JUMP_TO_PROGRESS = 3
+MIN_JUMP_TO_NORM = 0.1
 """Smaller changes are taken for part of the algorithm, such as a projection or an average over ranks."""
 
 
@@ -47,7 +49,8 @@ class AnchorCheck:
         if is_routine or not written:
             return
         now, anchors, before = torch.cat([rows.cpu().double() for rows in written], dim=1)
-        progress, norm = before.dist(anchors), before.norm()
+        progress = before.dist(anchors)
+        norm = before.norm()
         if now.dist(before) > max(MIN_JUMP_TO_PROGRESS * progress, MIN_JUMP_TO_NORM * norm):
             warn_at_user_line(
                 "The weights were replaced within a stage, so trajectory regularization pulls them back towards their "

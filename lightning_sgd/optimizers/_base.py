@@ -81,7 +81,8 @@ class GroupwiseOptimizer(Optimizer):
 
     def check_group(self, group: ParamGroup) -> None:
         """Validate the settings that all optimizers share."""
-        lr, decay = group["lr"], group["weight_decay"]
+        lr = group["lr"]
+        decay = group["weight_decay"]
         if isinstance(lr, Tensor):
             one = lr.numel() == 1
             expect(one, "lr", "a tensor of one element", lr.shape, "Use one lr per group.")
@@ -170,7 +171,8 @@ class GroupwiseOptimizer(Optimizer):
             group: Its ``foreach``, ``fused`` and ``differentiable`` settings restrict the choice.
             obstacle: Why these settings rule the fused kernel out.
         """
-        foreach, fused = group["foreach"], group["fused"]
+        foreach = group["foreach"]
+        fused = group["fused"]
         # The rule of torch's optimizers, too: a differentiable step goes tensor by tensor.
         if group.get("differentiable") or (foreach is False and not fused):
             return kernels.for_loop

@@ -49,7 +49,8 @@ def translate(
     """
     saved_groups = state_dict["param_groups"]
     names = set().union(*saved_groups)
-    settings, states = {"lr"}, set[str]()
+    settings = {"lr"}
+    states: set[str] = set()
     if relative is not None and relative.marks <= names:
         settings = {*_COMMON_SETTINGS, *relative.settings}
         states = {*relative.states}

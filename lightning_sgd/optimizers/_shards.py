@@ -128,7 +128,8 @@ def global_squared_norms(params: Iterable[Tensor], dtypes: Iterable[torch.dtype]
     Returns:
         Scalar tensors, bitwise identical on all ranks.
     """
-    owners, types = list(params), list(dtypes)
+    owners = list(params)
+    types = list(dtypes)
     grads = local_gradients(owners)
     squares: list[Tensor] = [torch.empty(0)] * len(owners)
     kinds: dict[tuple[torch.device, torch.dtype], list[int]] = {}

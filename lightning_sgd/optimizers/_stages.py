@@ -141,7 +141,8 @@ class StagedOptimizer(GroupwiseOptimizer):
 
     def _move_anchors(self, group: ParamGroup, owners: list[Tensor], lists: Lists) -> None:
         """Set the anchors that this stage does not have yet."""
-        stage, (params, _, anchors, *_) = group["stage"], lists
+        stage = group["stage"]
+        params, _, anchors, *_ = lists
         # A parameter whose first gradient comes within a stage gets its anchor then. In the authors' code it would be
         # pulled towards zeros until the next stage.
         late = [i for i, p in enumerate(owners) if self.state[p].get("stage") != stage]
@@ -156,7 +157,8 @@ class StagedOptimizer(GroupwiseOptimizer):
     def check_group(self, group: ParamGroup) -> None:
         """Validate the settings that TRSGD and TRAdam share."""
         super().check_group(group)
-        lambda_w, remedy = group["lambda_w"], "Omit it to use a tenth of `lr`."
+        lambda_w = group["lambda_w"]
+        remedy = "Omit it to use a tenth of `lr`."
         fits = lambda_w is None or is_finite_at_least(lambda_w, 0)
         expect(fits, "lambda_w", "a number ≥ 0", lambda_w, remedy)
         check_stages(group["inner_steps"], group["inner_lr_decay"], lambda_w)

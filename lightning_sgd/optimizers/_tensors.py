@@ -142,7 +142,8 @@ def scalar_buffer(optimizer: Optimizer, params: list[Tensor], name: str) -> Tens
     # torch knows of a view which tensor it is a part of, under a private name; a view that was replaced has another
     # base.
     buffer = values[0]._base
-    dtype, device = scalar_dtype(params[0]), params[0].device
+    dtype = scalar_dtype(params[0])
+    device = params[0].device
     if (
         # In a compiled step places in memory are not known, and the copy costs next to nothing.
         not torch.compiler.is_compiling()

@@ -13,7 +13,8 @@ class Version:
     __slots__ = ("_number", "_tensor")
 
     def __init__(self, tensor: Tensor) -> None:
-        self._tensor, self._number = weakref.ref(tensor), _number_of(tensor)
+        self._tensor = weakref.ref(tensor)
+        self._number = _number_of(tensor)
 
     def is_of(self, tensor: Tensor) -> bool:
         """Return whether this is the same tensor, modified or not."""

@@ -220,7 +220,8 @@ class MaSS(GroupwiseOptimizer):
         coefficients = _coefficients(group)
         # torch's kernel writes no buffer without momentum.
         obstacle = None if coefficients.gamma > 0 else "available for γ = 0"
-        decay, decoupled = group["weight_decay"], group["decoupled_weight_decay"]
+        decay = group["weight_decay"]
+        decoupled = group["decoupled_weight_decay"]
         for kind, (_, lists) in tensors_by_type(self, group, "momentum_buffer").items():
             params, grads, buffers = lists
             lr = lr_on(kind.device, group["lr"])
@@ -255,7 +256,8 @@ class MaSS(GroupwiseOptimizer):
     def check_group(self, group: ParamGroup) -> None:
         """Validate a group's settings, and warn about those that have no effect."""
         super().check_group(group)
-        alpha, kappa_tilde = group["alpha"], group["kappa_tilde"]
+        alpha = group["alpha"]
+        kappa_tilde = group["kappa_tilde"]
         expect(
             not (isinstance(group["lr"], Tensor) and group["restart_on_lr_drop"]),
             "lr",

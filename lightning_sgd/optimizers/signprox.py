@@ -182,7 +182,8 @@ class SignProx(GroupwiseOptimizer):
                     f"a list of {theirs} operators" if isinstance(theirs, int) else repr(theirs)
                 )
                 remedy = "Pass the same one as before, or load only the weights."
-                fits, got = ours == theirs, own["regularizer"]
+                fits = ours == theirs
+                got = own["regularizer"]
                 expect(fits, "regularizer", f"{expected}, as in the loaded state", got, remedy)
                 if "regularizer" in saved:
                     saved["regularizer"] = got
@@ -211,7 +212,8 @@ class SignProx(GroupwiseOptimizer):
 
     def step_group(self, group: ParamGroup) -> None:
         """Update one parameter group."""
-        momentum, decay = group["momentum"], group["weight_decay"]
+        momentum = group["momentum"]
+        decay = group["weight_decay"]
         decoupled = group["decoupled_weight_decay"]
         # Rebuilt at every step, because a schedule may change any setting of a group.
         penalty = Penalty(

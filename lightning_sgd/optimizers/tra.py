@@ -133,7 +133,8 @@ class TRSGD(StagedOptimizer):
         """Apply the SGD update."""
         # The pull is in the gradients already, so kernels make a plain step of SGD.
         step = self.select_kernel(_SGD_KERNELS, group, kind)
-        decay, momentum = group["weight_decay"], group["momentum"]
+        decay = group["weight_decay"]
+        momentum = group["momentum"]
         step(*portion.tensors, lr=portion.lr, momentum=momentum, weight_decay=decay)
 
 

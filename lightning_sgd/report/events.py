@@ -12,7 +12,8 @@ from typing import ClassVar
 from lightning_sgd.report.findings import Event
 
 KINDS = ("joined", "lost", "recovered", "rejected")
-MAX_WORD, MAX_SENTENCE = 32, 500
+MAX_WORD = 32
+MAX_SENTENCE = 500
 """Maximum number of characters in a short cell and in the details."""
 
 

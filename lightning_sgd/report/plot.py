@@ -115,5 +115,6 @@ def _draw_curve(axes: Axes, name: str, series: Series) -> None:
 def _draw_result(axes: Axes, name: str, series: Series) -> None:
     """Draw the test result, one number, as a line across the panel."""
     (value,) = drawable(series.values[-1:]).tolist()
-    colour, label = COLOURS["test"], f"{as_label(name)} {series.values[-1]:.4g}"
+    colour = COLOURS["test"]
+    label = f"{as_label(name)} {series.values[-1]:.4g}"
     axes.axhline(value, color=colour, linewidth=1, linestyle=(0, (4, 3)), label=label)

@@ -169,7 +169,8 @@ def _plot(log: RunLog) -> str:
 def _page(log: RunLog, settings: Mapping[str, str], findings: Findings, skipped: list[str]) -> str:
     """Save the HTML report. Return its path, or the reason it was skipped."""
     notes = [*log.notes, *skipped]
-    title, name = _title(log.config), replica_name(log.folder) or log.name
+    title = _title(log.config)
+    name = replica_name(log.folder) or log.name
     run = Run(log.folder, title, log.metrics, settings, log.config_text, findings, notes, name)
     try:
         text = page(run)

@@ -26,11 +26,16 @@ if TYPE_CHECKING:
     from lightning_sgd.functional.noise.trigger_search import TriggerScan
 
 NAME = "scan"
-TABLE, FIGURE, PAGE = "scan.csv", "scan.svg", "scan.html"
-TRIGGER_TABLE, TRIGGER_FIGURE = "scan_triggers.csv", "scan_trigger.svg"
+TABLE = "scan.csv"
+FIGURE = "scan.svg"
+PAGE = "scan.html"
+TRIGGER_TABLE = "scan_triggers.csv"
+TRIGGER_FIGURE = "scan_trigger.svg"
 MAX_BARS = 20
 """Maximum number of classes to plot. The most frequently predicted are kept."""
-TOP, REST, CLEAN = "#D55E00", "#0072B2", "#555555"
+TOP = "#D55E00"
+REST = "#0072B2"
+CLEAN = "#555555"
 
 
 @dataclass(frozen=True, slots=True)

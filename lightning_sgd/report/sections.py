@@ -81,7 +81,8 @@ def in_words(name: str) -> str:
 def sections(metrics: Mapping[str, Series], findings: Findings) -> list[Section]:
     """Make one section for each plug-in with a message, or, without messages, for each monitor with metrics."""
     known = _plugins()
-    said, figures = findings.plugins, findings.figures
+    said = findings.plugins
+    figures = findings.figures
     names = list(said) or [name for name, plugin in known.items() if plugin.kind == "callback"]
     found = []
     for name in names:

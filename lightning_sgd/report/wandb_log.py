@@ -23,7 +23,8 @@ HEADER = b":W&B\xe1\xbe\x00"
 BLOCK_SIZE = 2**15
 FRAGMENT = struct.Struct("<IHB")
 """Checksum, length and kind."""
-FULL, LAST = 1, 4
+FULL = 1
+LAST = 4
 """The kinds of fragment that end a record."""
 CALLS = "_step"
 """W&B's own step, which counts the calls of ``log`` unless they set it."""

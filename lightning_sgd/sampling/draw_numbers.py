@@ -8,7 +8,8 @@ from torch import Tensor
 
 from lightning_sgd.sampling.sum_tree import Floats, Indices, stratify
 
-_MAX_BATCHES, _MAX_NUMBERS = 32, 8192
+_MAX_BATCHES = 32
+_MAX_NUMBERS = 8192
 """Limits of what is computed at a time; beyond them it saves no more."""
 
 
@@ -58,8 +59,11 @@ class DrawNumbers:
         self._ahead = []
 
     def _compute(self) -> None:
-        (num, stratified, mix), generator = self._settings, self._generator
-        states, rows, orders = [], [], []
+        num, stratified, mix = self._settings
+        generator = self._generator
+        states = []
+        rows = []
+        orders = []
         for _ in range(max(1, min(_MAX_BATCHES, _MAX_NUMBERS // num))):
             states.append(generator.get_state())
             rows.append(torch.rand(num, generator=generator, dtype=torch.float64))

@@ -121,7 +121,9 @@ class PrioritySampler(DistributedSampler[int]):
         )
         rank = (dist.get_rank() if grouped else 0) if rank is None else rank
         super().__init__(data, num_replicas, rank, shuffle=True, seed=seed, drop_last=drop_last)
-        self.batch_size, self.stratified, self.warmup_epochs = batch_size, stratified, warmup_epochs
+        self.batch_size = batch_size
+        self.stratified = stratified
+        self.warmup_epochs = warmup_epochs
         self.draw_every_n_batches = draw_every_n_batches
         self.num_in_dataset = len(data)
         self.table = PriorityTable(self.num_in_dataset, **settings)
@@ -134,7 +136,8 @@ class PrioritySampler(DistributedSampler[int]):
         self.before_epoch: Callable[[int], None] | None = None
         """Called with the number of an epoch before its first draw, but not when an epoch is resumed."""
         self._numbers = DrawNumbers(self.num_in_dataset, seed)
-        self._drawn_epoch, self._num_drawn = -1, 0
+        self._drawn_epoch = -1
+        self._num_drawn = 0
         self._resumes = False
         self._permutation: Tensor | None = None
 
@@ -219,7 +222,8 @@ class PrioritySampler(DistributedSampler[int]):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the state; the first batches are those that were drawn and not taken."""
         self.table.load_state_dict(state)
-        self._drawn_epoch, self._num_drawn = state["epoch"], state["num_drawn"]
+        self._drawn_epoch = state["epoch"]
+        self._num_drawn = state["num_drawn"]
         self.pending = deque(Draw(**draw) for draw in state["pending"])
         self._numbers.set_state(state["generator"])
         self._resumes = True
@@ -232,7 +236,8 @@ class PrioritySampler(DistributedSampler[int]):
         if resumes and self._drawn_epoch == self.epoch and is_left:
             return list(self.pending)
         self.pending.clear()
-        self._drawn_epoch, self._num_drawn = self.epoch, 0
+        self._drawn_epoch = self.epoch
+        self._num_drawn = 0
         if self.before_epoch is not None:
             self.before_epoch(self.epoch)
         self.table.rebuild(self.num_batches)
@@ -283,11 +288,9 @@ class PriorityBatchSampler:
     """
 
     def __init__(self, sampler: PrioritySampler) -> None:
-        self.sampler, self.batch_size, self.drop_last = (
-            sampler,
-            sampler.batch_size,
-            sampler.drop_last,
-        )
+        self.sampler = sampler
+        self.batch_size = sampler.batch_size
+        self.drop_last = sampler.drop_last
 
     def __iter__(self) -> Iterator[list[int]]:
         return self.sampler.batches()

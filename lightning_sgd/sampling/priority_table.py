@@ -56,9 +56,14 @@ class PriorityTable:
         pressure: float,
         top: float,
     ) -> None:
-        self.order, self.uniform_mix, self.alpha = order, uniform_mix, alpha
-        self.offset, self.half_life, self.unseen = offset, half_life, unseen
-        self.pressure, self.top = pressure, top
+        self.order = order
+        self.uniform_mix = uniform_mix
+        self.alpha = alpha
+        self.offset = offset
+        self.half_life = half_life
+        self.unseen = unseen
+        self.pressure = pressure
+        self.top = top
         check_table_settings(order, uniform_mix, alpha, offset, half_life, unseen, pressure, top)
         self.num_samples = num_samples
         self.tree = SumTree(num_samples)
@@ -161,7 +166,8 @@ class PriorityTable:
 
     def update_drawn(self, draw: Draw, scores: Tensor) -> int:
         """Enter the scores of a batch as :meth:`update` does, and note that its samples were drawn."""
-        at, new = draw.indices.numpy(), scores.float().numpy()
+        at = draw.indices.numpy()
+        new = scores.float().numpy()
         if draw.num_padded:
             at = at[: -draw.num_padded]
         self._is_drawn[at] = True
@@ -199,8 +205,10 @@ class PriorityTable:
         self._scores = state["scores"].numpy().copy()
         self._measured_at = state["measured_at"].numpy().copy()
         self._is_drawn = state["is_drawn"].numpy().copy()
-        self.num_updates, self._decayed_at = state["num_updates"], state["decayed_at"]
-        self._floor, self._fill = state["floor"], state["fill"]
+        self.num_updates = state["num_updates"]
+        self._decayed_at = state["decayed_at"]
+        self._floor = state["floor"]
+        self._fill = state["fill"]
         self._ordered = state.get("ordered", self.scores)
         self.pressure = state.get("pressure", self.pressure)
         self._enter()

@@ -121,14 +121,17 @@ class Presampling(Selection):
             "Omit it for the default.",
         )
         expect(0 <= decay < 1, "decay", "in [0, 1)", decay, "The default is 0.9.")
-        self.factor, self.threshold, self.decay = factor, threshold, decay
+        self.factor = factor
+        self.threshold = threshold
+        self.decay = decay
         self.batch_size = 1
         self.gain = 0.0
         self.num_on = self.num_steps = 0
 
     def prepare(self, batch_size: int) -> None:
         """Start with the rule switched off."""
-        self.batch_size, self.gain = batch_size, 0.0
+        self.batch_size = batch_size
+        self.gain = 0.0
         self.num_on = self.num_steps = 0
 
     def threshold_for(self, batch_size: int) -> float:
@@ -178,7 +181,9 @@ class Presampling(Selection):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the gain."""
-        self.gain, self.num_on, self.num_steps = state["gain"], state["num_on"], state["num_steps"]
+        self.gain = state["gain"]
+        self.num_on = state["num_on"]
+        self.num_steps = state["num_steps"]
 
     def _num(self, batch_size: int) -> int:
         return round(self.factor * batch_size)
@@ -239,14 +244,20 @@ class InBatchSelection(Selection):
         expect(interrupt >= 0, "interrupt", "at least 0", interrupt, "Use 0 to disable it.")
         expect(0 <= floor <= 1, "floor", "in [0, 1]", floor, "It is a probability.")
         expect(num_history >= 1, "num_history", "at least 1", num_history, "1024 is usual.")
-        self.keep, self.rule, self.start, self.end = keep, rule, start, end
-        self.interrupt, self.floor, self.num_history = interrupt, floor, num_history
+        self.keep = keep
+        self.rule = rule
+        self.start = start
+        self.end = end
+        self.interrupt = interrupt
+        self.floor = floor
+        self.num_history = num_history
         self.batch_size = 1
         self.history = torch.zeros(0)
 
     def prepare(self, batch_size: int) -> None:
         """Start without history."""
-        self.batch_size, self.history = batch_size, torch.zeros(0)
+        self.batch_size = batch_size
+        self.history = torch.zeros(0)
 
     @property
     def num_candidates(self) -> int:

@@ -91,7 +91,8 @@ class SumTree:
             indices: Leaves, of shape (b,).
             weights: Their weights, of shape (b,), ≥ 0.
         """
-        where, new = _indices(indices), _floats(weights)
+        where = _indices(indices)
+        new = _floats(weights)
         if not len(where):
             return
         _refuse_bad(new)

@@ -61,14 +61,13 @@ class IDXDataModule(ImagesInMemory):
             expect(fits, "dirichlet_alpha", "a number above 0", dirichlet_alpha, "Try 0.1.")
             expected = "None with `dirichlet_alpha`"
             expect(partition_skew is None, "partition_skew", expected, partition_skew, "Remove it.")
-        self.batch_size, self.partition_skew = batch_size, partition_skew
+        self.batch_size = batch_size
+        self.partition_skew = partition_skew
         self._alpha = dirichlet_alpha
         self.seed = torch.initial_seed() % 2**32
         # Here and not in `setup`: forked ranks then share one copy.
-        (images, labels), (test_images, test_labels) = (
-            read_split(folder, "train"),
-            read_split(folder, "t10k"),
-        )
+        images, labels = read_split(folder, "train")
+        test_images, test_labels = read_split(folder, "t10k")
         expected = f"from 1 to {len(labels) - 1}"
         expect(0 < num_val < len(labels), "num_val", expected, num_val, "Leave some for training.")
         pixels = images.unsqueeze(1).float().div_(255)
@@ -109,7 +108,8 @@ class _DirichletSampler(DistributedSampler[int]):
     ) -> None:
         super().__init__(dataset, num_ranks, rank, seed=seed)
         per_rank, self._batch_size = shape
-        alphas, labels = [alpha] * (num_ranks * per_rank), dataset.labels
+        alphas = [alpha] * (num_ranks * per_rank)
+        labels = dataset.labels
         by_class = np.random.default_rng(seed).dirichlet(alphas, int(labels.max()) + 1)
         # A small concentration may leave a worker nothing but zeros.
         weights = torch.from_numpy(by_class.T).clamp(min=1e-300)
@@ -156,8 +156,10 @@ class TextDataModule(ResumableDataModule):
         super().__init__()
         expect_whole(batch_size, 1, "batch_size", "It is a number of samples.")
         expect_whole(length, 1, "length", "It is a number of bytes.")
-        self.batch_size, self.seed = batch_size, torch.initial_seed() % 2**32
-        text, least = _read_text(path), NUM_FOLDS * (length + 1)
+        self.batch_size = batch_size
+        self.seed = torch.initial_seed() % 2**32
+        text = _read_text(path)
+        least = NUM_FOLDS * (length + 1)
         if len(text) < least:
             raise InputError(f"Expected {least} bytes or more in '{path}', got {len(text)}.")
         tokens = torch.frombuffer(bytearray(text), dtype=torch.uint8).long()

@@ -145,7 +145,8 @@ def read_study(path: Path, idx_folder: Path | None = None) -> Study:
 
 
 def _check_method(name: str, methods: Mapping[str, Method]) -> None:
-    method, earlier = methods[name], list(methods)[: list(methods).index(name)]
+    method = methods[name]
+    earlier = list(methods)[: list(methods).index(name)]
     for key, values in method.tune.items():
         is_list = isinstance(values, list) and bool(values)
         _require(is_list, f"expected a list of values to tune '{key}' of '{name}', got {values!r}")
@@ -159,7 +160,8 @@ def _check_method(name: str, methods: Mapping[str, Method]) -> None:
         expected = f"expected '{key}' of '{name}' to name a method above it"
         _require(other is None or other in earlier, f"{expected}, got '{other}'")
     if method.control is not None:
-        own, theirs = _budget(name, methods), _budget(method.control, methods)
+        own = _budget(name, methods)
+        theirs = _budget(method.control, methods)
         _require(
             own <= theirs,
             f"'{name}' tries {own} settings, but its control '{method.control}' only {theirs}: "

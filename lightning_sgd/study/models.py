@@ -16,7 +16,9 @@ from torch.optim.lr_scheduler import LambdaLR
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, expect_whole
 
-NUM_PIXELS, NUM_CLASSES, NUM_BYTES = 28 * 28, 10, 256
+NUM_PIXELS = 28 * 28
+NUM_CLASSES = 10
+NUM_BYTES = 256
 
 
 class Classifier(LightningModule):
@@ -24,7 +26,8 @@ class Classifier(LightningModule):
 
     def __init__(self, net: nn.Module, loss_scale: float = 1.0) -> None:
         super().__init__()
-        self.net, self.loss_scale = net, loss_scale
+        self.net = net
+        self.loss_scale = loss_scale
 
     def forward(self, inputs: Tensor) -> Tensor:
         """Return logits, with the classes in the last dimension."""
@@ -47,7 +50,8 @@ class Classifier(LightningModule):
         self._evaluate("test", *batch)
 
     def _evaluate(self, stage: str, inputs: Tensor, labels: Tensor) -> None:
-        logits, labels = self(inputs).flatten(0, -2), labels.flatten()
+        logits = self(inputs).flatten(0, -2)
+        labels = labels.flatten()
         metrics = {
             f"{stage}/loss": cross_entropy(logits, labels),
             f"{stage}/accuracy": 100 * (logits.argmax(-1) == labels).float().mean(),

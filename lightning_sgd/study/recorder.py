@@ -25,7 +25,8 @@ class Recorder(Callback):
     """
 
     def __init__(self, file: Path, metric: str) -> None:
-        self.file, self.metric = file, metric
+        self.file = file
+        self.metric = metric
         self.curve: list[tuple[int, float, float | None]] = []
         self.seconds = self.resumed_at = self.initial_bytes = 0.0
         self.source: TrafficSource | None = None

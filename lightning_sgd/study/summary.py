@@ -102,8 +102,10 @@ def table_of(study: Study, runs: Sequence[Row]) -> list[list[str]]:
 
 
 def _cells(study: Study, runs: Sequence[Row], name: str) -> dict[str, str]:
-    control, own = study.methods[name].control, [row for row in runs if row["method"] == name]
-    test, num_diverged = values(runs, name, "test"), sum(row["diverged"] for row in own)
+    control = study.methods[name].control
+    own = [row for row in runs if row["method"] == name]
+    test = values(runs, name, "test")
+    num_diverged = sum(row["diverged"] for row in own)
     heading = study.test_metric + ("" if "test" in study.test_metric.lower() else " (test)")
     cells = {
         "Method": name,

@@ -67,7 +67,8 @@ class Worker(CommandLine):
 
     def after_fit(self) -> None:
         """Evaluate, and mark the run as finished."""
-        trainer, arguments = self.trainer, {"datamodule": self.datamodule, "verbose": False}
+        trainer = self.trainer
+        arguments = {"datamodule": self.datamodule, "verbose": False}
         if torch.distributed.is_available() and torch.distributed.is_initialized():
             trainer.strategy.barrier()  # rank 0 has written the record
         record = self.recorder.read()

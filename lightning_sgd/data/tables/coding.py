@@ -139,7 +139,8 @@ def _fit_numbers(
     has_missing = 0 < len(known) < len(values)
     # Compared, because rounding gives equal numbers a small deviation.
     if not len(known) or (known == known[0]).all():
-        mean, std = float(known[0]) if len(known) else 0.0, float(has_missing)
+        mean = float(known[0]) if len(known) else 0.0
+        std = float(has_missing)
     else:
         mean, std = mean_and_deviation(
             known, None if weights is None else weights[~np.isnan(values)]
@@ -180,8 +181,11 @@ class TargetCoding:
         mean: float = 0.0,
         std: float = 1.0,
     ) -> None:
-        self.name, self.task = name, task
-        self.classes, self.mean, self.std = list(classes), mean, std
+        self.name = name
+        self.task = task
+        self.classes = list(classes)
+        self.mean = mean
+        self.std = std
 
     @classmethod
     def fit(

@@ -206,7 +206,8 @@ class Table:
         else:
             is_missing = np.isnan(values)
         if is_missing.any():
-            row, remedy = int(is_missing.argmax()), "Remove the rows without a value."
+            row = int(is_missing.argmax())
+            remedy = "Remove the rows without a value."
             if cell := self._cell(name, row).strip():
                 remedy += f" {cell!r} is read as missing: rename it if it is a category."
             got = Words(f"an empty cell in {self.place(row)}")
@@ -215,7 +216,8 @@ class Table:
     def expect_float32(self, name: str, encoded: Numbers) -> None:
         """Raise if a column's encoded values would overflow, which makes the model's outputs NaN."""
         if max(encoded.max(), -encoded.min()) > float(np.finfo(np.float32).max):
-            row, remedy = int(np.abs(encoded).argmax()), "Correct the cell."
+            row = int(np.abs(encoded).argmax())
+            remedy = "Correct the cell."
             self.reject_cell(name, "within the range of float32 once encoded", row, remedy)
 
     def reject_cell(self, name: str, expected: str, row: int, remedy: str) -> None:
@@ -248,9 +250,11 @@ class Table:
         remedy = suggestion(name, self.columns) or f"Available columns: {known}."
         if self.is_unsplit():
             remedy = f"{remedy} {SINGLE_COLUMN}"
-        expected, got = f"a column of {self.origin}", name
+        expected = f"a column of {self.origin}"
+        got = name
         if argument == "path":
-            expected, got = f"a table with the column {name!r}", Words(f"{self.origin} without it")
+            expected = f"a table with the column {name!r}"
+            got = Words(f"{self.origin} without it")
         expect(False, argument, expected, got, remedy)
 
     @cached_property

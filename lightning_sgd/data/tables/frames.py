@@ -86,7 +86,8 @@ def _numbered(name: str, values: Any) -> dict[str, Any]:
     array = np.asarray(values)
     if array.ndim == 1:
         return {name: values}
-    got, remedy = Words(f"an array of shape {array.shape}"), "Flatten it to one row per sample."
+    got = Words(f"an array of shape {array.shape}")
+    remedy = "Flatten it to one row per sample."
     expect(array.ndim == 2, name, "a column or a matrix", got, remedy)
     return {f"{name}{index}": column for index, column in enumerate(array.T)}
 
@@ -101,7 +102,8 @@ def _is_series(values: Any) -> bool:
 
 def as_exact_array(values: Any) -> NDArray[Any]:
     """Convert a column to an array without changing any value."""
-    array, declared = as_array(values), _type_name(values)
+    array = as_array(values)
+    declared = _type_name(values)
     # NumPy rounds integers with nulls to floats, drops time zones, and turns a mixed list into strings.
     is_rounded = array.dtype.kind == "f" and "int" in declared
     is_zoned = array.dtype.kind == "M" and ("tz=" in declared or "time_zone='" in declared)

@@ -168,7 +168,9 @@ class TableDataModule(ResumableDataModule):
         super().setup(stage)
         if self.trainer is not None:
             Run.of(self.trainer)  # before the loop, in which the start message follows
-        self._stage, self._rows, self._is_announced = stage, None, False
+        self._stage = stage
+        self._rows = None
+        self._is_announced = False
         # A model that is trained further needs the encoding that it has learned with.
         if stage == "fit" and not self._is_loaded:
             self._coding = None
@@ -184,7 +186,8 @@ class TableDataModule(ResumableDataModule):
             message = self._describe(self._fitted())
             Run.of(self.trainer).announce_start(Instance(type(self).__name__), message)
             self._is_announced = True
-        dataset, (num_ranks, rank) = self._dataset(self._split().train), self._ranks()
+        dataset = self._dataset(self._split().train)
+        num_ranks, rank = self._ranks()
         # Lightning leaves a DistributedSampler alone and tells it the number of the epoch.
         sampler: DistributedSampler[int] = DistributedSampler(
             dataset, num_replicas=num_ranks, rank=rank, seed=self.seed
@@ -252,7 +255,8 @@ class TableDataModule(ResumableDataModule):
         self._coding = TableCoding.from_state(state_dict["coding"])
         self._is_loaded = True
         self.target = self._coding.target.name
-        self._tensors, self._rows = {}, None
+        self._tensors = {}
+        self._rows = None
 
     def _read(self) -> Table:
         """Read the table, unless it is cached and unchanged."""
@@ -271,8 +275,11 @@ class TableDataModule(ResumableDataModule):
                     "`decimal` has no effect: it applies to CSV files, and not with a checkpoint whose table "
                     "encoding has version 1."
                 )
-            self._table, self._source, self._version = table, self.path, version
-            self._tensors, self._rows = {}, None
+            self._table = table
+            self._source = self.path
+            self._version = version
+            self._tensors = {}
+            self._rows = None
         return self._table
 
     def _fit(self) -> TableCoding:
@@ -289,7 +296,8 @@ class TableDataModule(ResumableDataModule):
         if group is None and self.task in ("auto", "ranking"):
             group = table.group
         self._expect_group(group)
-        self._tensors, self._rows = {}, None
+        self._tensors = {}
+        self._rows = None
         self._coding = TableCoding.fit(
             table,
             self.target,
@@ -328,9 +336,11 @@ class TableDataModule(ResumableDataModule):
 
     def _split(self) -> Split:
         """Split the table; one that was not trained on is all for evaluation."""
-        coding, table = self._fitted(), self._read()
+        coding = self._fitted()
+        table = self._read()
         if self._rows is None:
-            fingerprint, everything = coding.identify(table), np.arange(len(table))
+            fingerprint = coding.identify(table)
+            everything = np.arange(len(table))
             if self._stage == "fit":
                 coding.fingerprint = fingerprint  # a resumed run may have another table
             is_known = coding.fingerprint == fingerprint
@@ -361,7 +371,9 @@ class TableDataModule(ResumableDataModule):
 
     def _describe(self, coding: TableCoding) -> MessageLike:
         """Summarize the split and the inferred types."""
-        table, target, parts = coding.with_decimals(self._read()), coding.target, self._split()
+        table = coding.with_decimals(self._read())
+        target = coding.target
+        parts = self._split()
         rows = ", ".join(
             f"{len(part)} {name}"
             for name, part in zip(

@@ -43,14 +43,17 @@ def read_svmlight(path: Path) -> Table:
             parts.append(_load(lines, path.name))
     expect(bool(parts), "path", "a table with rows", Words("none"), "Is it the right file?")
     matrices, targets, queries = zip(*parts, strict=True)
-    target, query = np.concatenate(targets), np.concatenate(queries)
-    got, remedy = Words(f"{len(query)} in {len(target)} rows of {path.name}"), "Add the others."
+    target = np.concatenate(targets)
+    query = np.concatenate(queries)
+    got = Words(f"{len(query)} in {len(target)} rows of {path.name}")
+    remedy = "Add the others."
     expect(len(query) in (0, len(target)), "qid", "present in every row or in none", got, remedy)
     used = np.unique(np.concatenate([np.unique(matrix.indices) for matrix in matrices]))
     got = Words(f"{len(target)} rows of {len(used)} features in {path.name}")
     remedy = "Features are stored densely: select fewer, or reduce them with TruncatedSVD."
     expect(len(target) * len(used) <= MAX_CELLS, "path", f"at most {MAX_CELLS} cells", got, remedy)
-    dense, start = np.zeros((len(used), len(target))), 0
+    dense = np.zeros((len(used), len(target)))
+    start = 0
     for matrix in matrices:
         entries = matrix.tocoo()
         dense[used.searchsorted(entries.col), start + entries.row] = entries.data

@@ -37,7 +37,8 @@ class Ensemble(nn.Module):
         seed: int,
     ) -> None:
         super().__init__()
-        self.build, self.seed = build, seed
+        self.build = build
+        self.seed = seed
         self.is_shared = boost_rate != "per_learner"
         self.is_learned = isinstance(boost_rate, str)
         self.rate_init = boost_rate_init if isinstance(boost_rate, str) else boost_rate
@@ -80,14 +81,16 @@ class Ensemble(nn.Module):
 
     def partial(self, x: Tensor, num_learners: int) -> tuple[Tensor, Tensor | None]:
         """Compute the scores of the first learners, and the features of the last of them."""
-        scores, features = self.initial_score.expand(len(x), -1), None
+        scores = self.initial_score.expand(len(x), -1)
+        features = None
         for number in range(num_learners):
             scores, features = self.add(number, x, scores, features)
         return scores, features
 
     def staged(self, x: Tensor) -> Iterator[Tensor]:
         """Compute the scores of the first learner, of the first two, and so on."""
-        scores, features = self.initial_score.expand(len(x), -1), None
+        scores = self.initial_score.expand(len(x), -1)
+        features = None
         for number in range(len(self.learners)):
             scores, features = self.add(number, x, scores, features)
             yield scores
@@ -108,7 +111,8 @@ class Ensemble(nn.Module):
             previous: Features of the learner before it, shape (b, m).
         """
         if number == 0 and self.build.weak_learner is None:
-            columns, shape = self.build.in_features, tuple(x.shape)
+            columns = self.build.in_features
+            shape = tuple(x.shape)
             remedy = "Set `in_features` to the number of columns."
             expect(shape[1:] == (columns,), "x", f"of shape (rows, {columns})", shape, remedy)
         inputs = torch.cat([x, previous], dim=1) if self.build.stack and previous is not None else x

@@ -81,7 +81,8 @@ def is_worth_keeping(plan: StagePlan, loader: Any) -> bool:
 
 def read_inputs(loader: Any, device: torch.device) -> Tensor | None:
     """Read the inputs of all training data, or return ``None`` if they are too large."""
-    parts, num_values = [], 0
+    parts = []
+    num_values = 0
     workers = worker_settings(loader)
     with random_states_kept([device]):
         for batch in DataLoader(loader.dataset, CHUNK, collate_fn=loader.collate_fn, **workers):

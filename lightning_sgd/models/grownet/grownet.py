@@ -180,7 +180,8 @@ class GrowNet(DistinctHyperparameters, PhasedModule):
             self.loss = SoftmaxCrossEntropy(out_features)
         if order == 1 and isinstance(self.loss, SquaredError):
             warn_no_effect("`order` has no effect with `squared_error`: the Hessian is constant.")
-        self.order, self.hessian_floor = order, hessian_floor if order == 2 else 0.0
+        self.order = order
+        self.hessian_floor = hessian_floor if order == 2 else 0.0
         build = LearnerFactory(
             in_features,
             min(max(in_features, 16), 128) if hidden_size == "auto" else hidden_size,
@@ -336,7 +337,8 @@ class GrowNet(DistinctHyperparameters, PhasedModule):
 
     def _evaluate(self, batch: Batch) -> None:
         x, labels = read_rows(batch)
-        scores, (target, weight, _) = self(x), labels
+        scores = self(x)
+        target, weight, _ = labels
         size = self.loss.size(*labels).to(scores)
         sums = [self.loss.task_loss(scores, *labels) * size, size]
         hits = self.loss.hits(scores, target)
@@ -378,7 +380,8 @@ def check_settings(settings: Mapping[str, Any]) -> None:
     for name, least in COUNTS.items():
         expect_whole(settings[name], least, name, "Omit it to use the default, if there is one.")
     for name in (*POSITIVE, *NON_NEGATIVE):
-        value, is_positive = settings[name], name in POSITIVE
+        value = settings[name]
+        is_positive = name in POSITIVE
         fits = is_finite_at_least(value, 0) and (value > 0 or not is_positive)
         expected = "a finite number above 0" if is_positive else "a finite number of at least 0"
         expect(fits, name, expected, value, "Omit it to use the default.")
@@ -387,14 +390,17 @@ def check_settings(settings: Mapping[str, Any]) -> None:
     expect_one_of(settings["order"], Order, "order", "The default is 2.")
     expect_switch(settings["stack"], "stack")
     expect_switch(settings["cache_features"], "cache_features")
-    size, patience, rate = settings["hidden_size"], settings["patience"], settings["boost_rate"]
+    size = settings["hidden_size"]
+    patience = settings["patience"]
+    rate = settings["boost_rate"]
     remedy = "The default, `auto`, derives it from `in_features`."
     expect(size == "auto" or is_whole(size, 1), "hidden_size", "at least 1 or auto", size, remedy)
     remedy = "None trains all stages."
     expect(patience is None or is_whole(patience, 1), "patience", "at least 1", patience, remedy)
     if isinstance(rate, str):
         expect_one_of(rate, BoostRate, "boost_rate", "A constant such as 0.1 also works.")
-        rate, name = settings["boost_rate_init"], "boost_rate_init"
+        rate = settings["boost_rate_init"]
+        name = "boost_rate_init"
     else:
         name = "boost_rate"
     fits = is_finite_at_least(rate, 0) and rate > 0

@@ -130,7 +130,8 @@ class PhasedModule(LightningModule):
         patience: int | None,
     ) -> None:
         super().__init__()
-        self.plan, self.step_sizes = plan, step_sizes
+        self.plan = plan
+        self.step_sizes = step_sizes
         self.make_optimizer = optimizer
         self.patience = patience
         self._phase = Phase(0, "learner", False)
@@ -158,7 +159,8 @@ class PhasedModule(LightningModule):
             return
         self._is_judged = True
         if self._earlier_best is not None and self._best is not None:
-            self._best["loss"], self._earlier_best = earlier_loss, None
+            self._best["loss"] = earlier_loss
+            self._earlier_best = None
         # False for NaN, as of a stage that diverged.
         if loss < (math.inf if self._best is None else self._best["loss"]):
             self.keep_as_best(loss)
@@ -206,7 +208,8 @@ class PhasedModule(LightningModule):
         # Lightning does not say that an epoch begins where a run resumes within it, or after the last step before it.
         self.on_train_epoch_start()
         self._warn_of_half_a_stage()
-        done, left = self._first_stage, self.plan.num_epochs(self._first_stage)
+        done = self._first_stage
+        left = self.plan.num_epochs(self._first_stage)
         begin = f"continues from {count_learners(done)} and adds" if done else "adds"
         sentence = (
             f"{begin} up to {count_learners(self.plan.num_learners - done)} in {left} epochs."
@@ -291,9 +294,11 @@ class PhasedModule(LightningModule):
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         """Add the learners of the checkpoint, before their weights and their optimizer are loaded."""
         state = checkpoint["grownet"]
-        self._first_stage, self._first_epoch = state["first_stage"], state["first_epoch"]
+        self._first_stage = state["first_stage"]
+        self._first_epoch = state["first_epoch"]
         self._begin(Phase(*state["phase"]))
-        self._best, self._is_judged = state["best"], state["is_judged"]
+        self._best = state["best"]
+        self._is_judged = state["is_judged"]
         if "last_stage" not in state:
             return
         trainer = attached_trainer(self)
@@ -345,7 +350,8 @@ class PhasedModule(LightningModule):
 
     def _begin(self, phase: Phase) -> None:
         """Enable gradients for the parameters that the phase trains."""
-        self._phase, self._is_judged = phase, False
+        self._phase = phase
+        self._is_judged = False
         self.ensemble.resize(phase.stage + 1)
         self.zero_grad()
         is_corrective = phase.part == "corrective"

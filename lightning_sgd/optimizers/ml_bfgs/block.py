@@ -82,7 +82,9 @@ class Block:
     """Parameters that share a Hessian, and their gradient, which becomes a direction."""
 
     def __init__(self, parts: list[Slice], group: Group, record: PairRecord) -> None:
-        self.parts, self.group, self.record = parts, group, record
+        self.parts = parts
+        self.group = group
+        self.record = record
         self.hessian: InverseHessian | None = None
         # A loaded history may have pairs.
         self.is_stale = group["num_steps"] > 2 * group["curvature_every_n_steps"]
@@ -151,7 +153,9 @@ class Block:
             change_square: yᵀy.
             num_moved: Number of nonzero elements of s.
         """
-        group, record, part = self.group, self.record, self.parts[0]
+        group = self.group
+        record = self.record
+        part = self.parts[0]
 
         def fits(square: float) -> bool:
             dtypes = part.vector.dtype, part.pairs.dtype

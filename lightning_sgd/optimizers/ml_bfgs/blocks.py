@@ -63,7 +63,8 @@ def _layers(params: list[Tensor], names: Sequence[str] | None) -> Iterable[list[
         owners = [name.rpartition(".")[0] for name in names]
     else:
         # Without names a matrix begins a layer, and the vectors after it, biases and norms, belong to it.
-        owners, current = [], 0
+        owners = []
+        current = 0
         for param in params:
             current += len(whole_shape(param)) > 1
             owners.append(str(current))

@@ -51,7 +51,8 @@ class Slice:
         dtype: torch.dtype,
         pair_dtype: torch.dtype,
     ) -> None:
-        self.params, self.bucket = params, bucket_of(params[0])
+        self.params = params
+        self.bucket = bucket_of(params[0])
         parts = local_parts(params)
         size = sum(part.numel() for part in parts)
         device = parts[0].device
@@ -61,7 +62,8 @@ class Slice:
         self.averages = self.vector.new_zeros(NUM_AVERAGES if num_pairs else 0, size)
         self.pairs = torch.zeros(2 * num_pairs, size, dtype=pair_dtype, device=device)
         self.views = [view[0] for view in _views(self.vector[None], parts)]
-        averages, pairs = _views(self.averages, parts), _views(self.pairs, parts)
+        averages = _views(self.averages, parts)
+        pairs = _views(self.pairs, parts)
         self.average_views = [list(view.unbind()) for view in averages]
         self.kept: list[Tensor] = []
         if num_pairs:
@@ -166,7 +168,8 @@ def squared_length(part: Slice) -> Tensor:
 
 def _views(rows: Tensor, parts: list[Tensor]) -> list[Tensor]:
     """Cut rows into the parts of each parameter, with the strides of the parameter: a fused kernel needs them equal."""
-    views, start = [], 0
+    views = []
+    start = 0
     for part in parts:
         columns = rows[:, start : start + part.numel()]
         inner = torch.empty_like(part, device="meta").stride()

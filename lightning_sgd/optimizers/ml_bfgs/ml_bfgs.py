@@ -374,7 +374,8 @@ class MLBFGS(GroupwiseOptimizer):
         Call this after modifying the weights externally, for example by loading, averaging, pruning or rescaling.
         """
         for group in self.param_groups:
-            group["num_steps"], group["records"] = 0, {}
+            group["num_steps"] = 0
+            group["records"] = {}
             for state in (self.state[param] for param in group["params"] if param in self.state):
                 state["step"] = 0
                 state.pop("averages", None)
