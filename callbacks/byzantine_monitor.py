@@ -113,7 +113,8 @@ class ByzantineMonitor(Monitor):
         fits = alarm_share is None or 0 < alarm_share <= 1
         expect(fits, "alarm_share", "in (0, 1]", alarm_share, "Use null to disable the warning.")
         expect(horizon >= 1, "horizon", "at least 1", horizon, "50 is the default.")
-        self.alarm_share, self.horizon = alarm_share, horizon
+        self.alarm_share = alarm_share
+        self.horizon = horizon
         self.hosts: list[str] = []
         self._unit = "rank"
         self.reset()
@@ -287,7 +288,8 @@ class ByzantineMonitor(Monitor):
 
     def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Return which workers stand out, and why."""
-        tally, shares = self.tally, self.tally.shares()
+        tally = self.tally
+        shares = self.tally.shares()
         zeros = self._sending_zeros()
         if self._has_mostly_zeros():
             return [self._name_faulty(zeros, ADVICE)]
@@ -368,7 +370,8 @@ class ByzantineMonitor(Monitor):
         """Restore :meth:`state_dict`."""
         super().load_state_dict(state_dict)
         self.tally = RejectionTally(**state_dict["tally"])
-        self.named, saved = list(state_dict["named"]), state_dict.get("deviations", {})
+        self.named = list(state_dict["named"])
+        saved = state_dict.get("deviations", {})
         self._zeros = RejectionTally(**state_dict.get("zeros", {"horizon": self.horizon}))
         for kind in DEVIATIONS:
             self.deviations[kind] = RejectionTally(**saved.get(kind, {"horizon": self.horizon}))

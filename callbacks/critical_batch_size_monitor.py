@@ -39,7 +39,9 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-BLUE, ORANGE, GREY = "#0072B2", "#D55E00", "#555555"
+BLUE = "#0072B2"
+ORANGE = "#D55E00"
+GREY = "#555555"
 WINDOW_FACTOR = 3
 """Measurements with ``auto`` are more frequent and less precise, so more of them are pooled."""
 NUM_REVIEWED = 100
@@ -136,9 +138,11 @@ class CriticalBatchSizeMonitor(StepMonitor):
         "critical_batch_size/gradient_sq",
         "critical_batch_size/noise_scale/*",
     )
-    figure_stem, figure_key = "critical_batch_size", "critical_batch_size/figure"
+    figure_stem = "critical_batch_size"
+    figure_key = "critical_batch_size/figure"
     headline = "noise_scale"
-    min_final_gradients, collector_interval = 8, 100
+    min_final_gradients = 8
+    collector_interval = 100
     _pools_passes = True
     _recorder: NoiseRecorder | Collected
     _rule: _Rule = None

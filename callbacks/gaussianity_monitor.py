@@ -145,8 +145,11 @@ class GaussianityMonitor(GradientMonitor):
         "gaussianity/effective_dimension",
         "gaussianity/rejected/*",
     )
-    figure_stem, figure_key, headline = "gaussianity", "gaussianity/quantiles", "rejected"
-    min_gradients, min_final_gradients = MIN_GRADIENTS, 3 * MIN_GRADIENTS
+    figure_stem = "gaussianity"
+    figure_key = "gaussianity/quantiles"
+    headline = "rejected"
+    min_gradients = MIN_GRADIENTS
+    min_final_gradients = 3 * MIN_GRADIENTS
 
     history: GaussianityHistory
 

@@ -116,15 +116,19 @@ class GradientErrorMonitor(Monitor):
             expect_problem(problem)
         if not callable(compressor):
             find_compressor(compressor, topk_fraction)
-        self.compressor, self.topk_fraction = compressor, topk_fraction
-        self.problem, self.quantile, self.window = problem, quantile, window
+        self.compressor = compressor
+        self.topk_fraction = topk_fraction
+        self.problem = problem
+        self.quantile = quantile
+        self.window = window
         self.reset()
 
     def reset(self) -> None:
         """Clear the measurements."""
         self.grad_sq: list[float] = []
         self.err_sq: list[float] = []
-        self.last_cosine, self.num_overflows = 1.0, 0
+        self.last_cosine = 1.0
+        self.num_overflows = 0
         self._held: dict[Tensor, Tensor | None] = {}
 
     def identity(self) -> dict[str, Any]:
@@ -238,7 +242,8 @@ class GradientErrorMonitor(Monitor):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore :meth:`state_dict`."""
         super().load_state_dict(state_dict)
-        self.grad_sq, self.err_sq = list(state_dict["grad_sq"]), list(state_dict["err_sq"])
+        self.grad_sq = list(state_dict["grad_sq"])
+        self.err_sq = list(state_dict["err_sq"])
         self.last_cosine = state_dict["last_cosine"]
         self.num_overflows = state_dict["num_overflows"]
 

@@ -141,8 +141,12 @@ class TailIndexMonitor(StepMonitor):
         "tail_index/zero_fraction",
         "tail_index/coordinate/*",
     )
-    figure_stem, figure_key, headline = "tail_index", "tail_index/profile", "pooled"
-    min_gradients, min_final_gradients, num_sample_copies = 4, 16, 12
+    figure_stem = "tail_index"
+    figure_key = "tail_index/profile"
+    headline = "pooled"
+    min_gradients = 4
+    min_final_gradients = 16
+    num_sample_copies = 12
     _clipping = Clipping()
     _recorder: GradientWindow | Collected
 
@@ -200,7 +204,8 @@ class TailIndexMonitor(StepMonitor):
             return {}
         self.history.discard(found["step"])
         self.history.add(found["step"], found["values"])
-        self.profiles, self.verdict = found["profiles"], found["verdict"]
+        self.profiles = found["profiles"]
+        self.verdict = found["verdict"]
         values = found["values"] | {f"coordinate/{name}": x for name, x in found["layers"].items()}
         indices = (name for name in values if name not in ("coordinate_error", "zero_fraction"))
         values |= {name: _index_or_nan(values[name]) for name in indices}

@@ -125,14 +125,18 @@ class TeacherAlignmentMonitor(Monitor):
             angle_threshold,
             "It is an angle in radians; the default is 0.1.",
         )
-        self.weights, self.teacher, self.teacher_ckpt = weights, teacher, teacher_ckpt
-        self.angle_threshold, self.up_to_sign = angle_threshold, up_to_sign
+        self.weights = weights
+        self.teacher = teacher
+        self.teacher_ckpt = teacher_ckpt
+        self.angle_threshold = angle_threshold
+        self.up_to_sign = up_to_sign
         self.save_figure = save_figure
         self.reset()
 
     def reset(self) -> None:
         """Clear the angles and the initial weights."""
-        self.angles, self.summary = TimeSeries(), TimeSeries()
+        self.angles = TimeSeries()
+        self.summary = TimeSeries()
         self._first: Tensor | None = None
 
     def identity(self) -> dict[str, Any]:
@@ -257,7 +261,8 @@ class TeacherAlignmentMonitor(Monitor):
         device = pl_module.device
         if self.teacher_ckpt is not None:
             name = self.teacher or self._layer.name
-            is_there, remedy = Path(self.teacher_ckpt).is_file(), "Check the folder."
+            is_there = Path(self.teacher_ckpt).is_file()
+            remedy = "Check the folder."
             expect(is_there, "teacher_ckpt", "a file", self.teacher_ckpt, remedy)
             saved = torch.load(self.teacher_ckpt, map_location="cpu", weights_only=True)
             tensor = find_tensor(saved.get("state_dict", saved), name)

@@ -52,7 +52,8 @@ if TYPE_CHECKING:
 
 ProbeSource: TypeAlias = Literal["validation", "noise"]
 
-_FEWEST_PROBES, _FEWEST_FINAL_PROBES = 8, 32
+_FEWEST_PROBES = 8
+_FEWEST_FINAL_PROBES = 32
 
 
 @check_arguments
@@ -150,8 +151,10 @@ class TitrationMonitor(Monitor):
         )
         expect_whole(num_probes, 1, "num_probes", "The default is 256.")
         expect_one_of(probes, ProbeSource, "probes")
-        self.num_probes, self.probes = num_probes, probes
-        self.logits_fn, self.save_figure = logits_fn, save_figure
+        self.num_probes = num_probes
+        self.probes = probes
+        self.logits_fn = logits_fn
+        self.save_figure = save_figure
         self.schedule.sizes = Sizes(
             num_probes, min(num_probes, _FEWEST_PROBES), min(num_probes, _FEWEST_FINAL_PROBES)
         )
@@ -193,7 +196,8 @@ class TitrationMonitor(Monitor):
                     self._announce_cost(trainer, model, probes)
             if self._unsupported:
                 return {}
-            scale, ranks = input_scale(probes), (trainer.global_rank, trainer.world_size)
+            scale = input_scale(probes)
+            ranks = (trainer.global_rank, trainer.world_size)
             num = math.ceil(len(probes) * self.size / self.num_probes)
             found = noisy_predictions(
                 model.for_rows(torch.arange(num), len(probes)),
@@ -368,7 +372,8 @@ def draw_titration(curve: TitrationCurve) -> Figure:
 
 @contextmanager
 def _validating(trainer: Trainer) -> Iterator[None]:
-    stage, trainer.validating = trainer.state.stage, True
+    stage = trainer.state.stage
+    trainer.validating = True
     try:
         yield
     finally:

@@ -96,7 +96,8 @@ class TrajectoryRegularization(Reporter, TrainerCallback):
             "Omit it to use a tenth of the learning rate.",
         )
         check_stages(inner_steps, inner_lr_decay, lambda_w)
-        self.lambda_w, self.inner_steps = lambda_w, inner_steps
+        self.lambda_w = lambda_w
+        self.inner_steps = inner_steps
         self.inner_lr_decay: InnerDecay = inner_lr_decay
         self.reset_each_epoch = reset_each_epoch
         self._restored: list[dict[str, Any]] | None = None
@@ -145,7 +146,8 @@ class TrajectoryRegularization(Reporter, TrainerCallback):
         self._loops = [InnerLoop(optimizer, self.lambda_w) for optimizer in trainer.optimizers]
         self._restore()
         for loop in self._loops:
-            before, after = partial(self._before_step, loop), partial(self._after_step, loop)
+            before = partial(self._before_step, loop)
+            after = partial(self._after_step, loop)
             self._handles += [
                 # Hooks of the optimizer: schedules and loggers, which run outside of its step, see the
                 # scheduled learning rate.
@@ -256,7 +258,9 @@ class InnerLoop:
 
     def __init__(self, optimizer: Optimizer, lambda_w: float | None) -> None:
         self.optimizer = optimizer
-        self.position, self.number, self.num_steps = 0, 0, 0
+        self.position = 0
+        self.number = 0
+        self.num_steps = 0
         self.lambda_w = lambda_w
         self.strengths: list[float] = []
         self.anchors: list[Tensor | None] = []
@@ -278,7 +282,8 @@ class InnerLoop:
         if self.position == 0:
             return
         self._check.before_pull()
-        anchors, lrs = iter(self.anchors), scheduled_lrs(self.optimizer)
+        anchors = iter(self.anchors)
+        lrs = scheduled_lrs(self.optimizer)
         for group, lambda_w, lr in zip(
             self.optimizer.param_groups, self.strengths, lrs, strict=True
         ):
@@ -310,7 +315,8 @@ class InnerLoop:
 
     def restart(self) -> None:
         """Start a new stage at the next step."""
-        self.position, self.number = 0, self.number + 1
+        self.position = 0
+        self.number = self.number + 1
 
     def state_dict(self) -> dict[str, Any]:
         """Return everything that the next step depends on."""
@@ -325,9 +331,12 @@ class InnerLoop:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the stage; anchors are copied to the device and type of the parameters."""
-        self.position, self.number = state["position"], state["number"]
-        self.num_steps, self.strengths = state["num_steps"], list(state["strengths"])
-        self.anchored_in, self._check = list(state["anchored_in"]), AnchorCheck()
+        self.position = state["position"]
+        self.number = state["number"]
+        self.num_steps = state["num_steps"]
+        self.strengths = list(state["strengths"])
+        self.anchored_in = list(state["anchored_in"])
+        self._check = AnchorCheck()
         self.anchors = [
             None if anchor is None else anchor.to(param.device, param.dtype, copy=True)
             for anchor, param in zip(state["anchors"], self.params, strict=True)
@@ -344,7 +353,8 @@ class InnerLoop:
     def _move_anchors(self) -> None:
         for index, param in enumerate(self.params):
             if self.position == 0 and not param.requires_grad:
-                self.anchors[index], self.anchored_in[index] = None, -1
+                self.anchors[index] = None
+                self.anchored_in[index] = -1
             # A parameter whose first gradient comes within a stage gets its anchor then, as in TRSGD.
             if param.grad is None or self.anchored_in[index] == self.number:
                 continue

@@ -124,7 +124,8 @@ def _names_in(code: CodeType) -> set[str]:
 @cache
 def _is_users(module: str | None, package: str) -> bool:
     """Return whether code is the user's: in the package of the LightningModule, or not installed."""
-    name, file = str(module), str(getattr(sys.modules.get(str(module)), "__file__", ""))
+    name = str(module)
+    file = str(getattr(sys.modules.get(str(module)), "__file__", ""))
     top = name.partition(".")[0]
     if name.startswith(KNOWN_PACKAGES) or top in sys.stdlib_module_names:
         return False

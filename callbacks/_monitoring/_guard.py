@@ -33,14 +33,15 @@ class Guard:
 
     def __init__(self, monitor: object, trainer: Trainer | None = None) -> None:
         self.cause: str | None = None
-        self.is_active, self.is_set_up, self.position = False, trainer is not None, ""
+        self.is_active = False
+        self.is_set_up = trainer is not None
+        self.position = ""
         self.rendezvous: Rendezvous | None = None
-        self._name, self._rank = (
-            type(monitor).__name__,
-            0 if trainer is None else trainer.global_rank,
-        )
+        self._name = type(monitor).__name__
+        self._rank = 0 if trainer is None else trainer.global_rank
         self._user_modules = _overriding_modules(monitor)
-        self._num_calls, self._last_step = Counter[str](), -1
+        self._num_calls = Counter[str]()
+        self._last_step = -1
         if trainer is not None and trainer.world_size > 1:
             self.rendezvous = Rendezvous(self._rank, trainer.strategy.root_device)
 

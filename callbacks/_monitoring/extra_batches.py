@@ -102,7 +102,8 @@ def draws_from_all_rows(trainer: Trainer, loader: DataLoader[Any]) -> bool:
     """Return whether training takes batches from all rows of the data set alike, and any process can read these."""
     if trainer.overfit_batches or _has_worker_init(loader):  # type: ignore[attr-defined]  # set by a connector
         return False
-    sampler, length = _sampler(loader), sized_len(loader.dataset)
+    sampler = _sampler(loader)
+    length = sized_len(loader.dataset)
     if isinstance(loader, PriorityDataLoader) or type(sampler) is PrioritySampler:
         return True
     if not has_plain_batches(loader):
@@ -127,7 +128,8 @@ def extra_batches(
     user's loader, with its samplers, workers, and whatever a subclass does; one that forms its own batches ignores
     ``size``.
     """
-    length, num = len(loader.dataset), num_each * trainer.world_size  # type: ignore[arg-type]  # map-style
+    length = len(loader.dataset)  # type: ignore[arg-type]  # map-style
+    num = num_each * trainer.world_size
     draws = (torch.randint(length, (size or 0,), generator=generator).tolist() for _ in range(num))
     yield from _own_share(trainer, loader, size, num_each, draws)
 
@@ -141,7 +143,8 @@ def spread_batches(
     an epoch has no more batches than that. Otherwise they are those of another iteration of the user's loader.
     ``max_batches`` counts all ranks together, and is rounded up to the same number on each.
     """
-    size, num_ranks = loader_batch_size(loader), trainer.world_size
+    size = loader_batch_size(loader)
+    num_ranks = trainer.world_size
     length = len(loader.dataset)  # type: ignore[arg-type]  # map-style
     if size is not None and draws_from_all_rows(trainer, loader):
         num_all = -(-length // size)
@@ -209,7 +212,8 @@ def _independent_copy(loader: DataLoader[Any]) -> DataLoader[Any]:
     # Not by assignment, which DataLoader forbids after construction.
     own = vars(clone)
     own |= {name: _independent_copy(x) for name, x in own.items() if isinstance(x, DataLoader)}
-    own["_iterator"], own["persistent_workers"] = None, False
+    own["_iterator"] = None
+    own["persistent_workers"] = False
     return clone
 
 
@@ -237,7 +241,8 @@ def gradient_of(
     With a GradScaler the loss is scaled as in training, and all ranks must call this together. A pass that overflows is
     repeated with a lower scale: dropping it would hide the largest gradients. The scaler's state does not change.
     """
-    scale, device = loss_scale(trainer), trainer.strategy.root_device
+    scale = loss_scale(trainer)
+    device = trainer.strategy.root_device
     while scale > 1:
         states = random_states(device)
         found = _gradient_at_scale(trainer, module, clone_batch(batch), loss_fn, scale)
@@ -245,7 +250,8 @@ def gradient_of(
         if not reduce_max(trainer, [float(not _is_finite(found or []))])[0]:
             return found
         set_random_states(states, device)  # for the same dropout masks
-        found, scale = None, max(scale / BACKOFF, 1.0)
+        found = None
+        scale = max(scale / BACKOFF, 1.0)
     return _gradient_at_scale(trainer, module, batch, loss_fn, scale)
 
 
@@ -313,7 +319,8 @@ def compute_loss(
 
 def _has_reentrant_checkpoint(loss: Tensor) -> bool:
     """Return whether the graph has a part that is computed again in ``backward``, and hides its parameters."""
-    waiting, seen = [loss.grad_fn], set()
+    waiting = [loss.grad_fn]
+    seen = set()
     while waiting:
         node = waiting.pop()
         if node is None or node in seen:
@@ -413,7 +420,8 @@ def load_samples(loader: DataLoader[Any], indices: list[int]) -> Any:
 @foreign_code
 def prepare_batch(batch: Any, trainer: Trainer) -> Any:
     """Turn a loaded batch into what the step receives, inside :func:`side_effect_free`."""
-    batch, observer = to_device(batch, trainer), observer_of(trainer)
+    batch = to_device(batch, trainer)
+    observer = observer_of(trainer)
     return observer.preprocess(batch) if observer else batch
 
 

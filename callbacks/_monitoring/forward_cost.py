@@ -8,7 +8,8 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-_MAX_REPEATS, _ENOUGH_SECONDS = 3, 0.5
+_MAX_REPEATS = 3
+_ENOUGH_SECONDS = 0.5
 
 
 @torch.no_grad()

@@ -74,21 +74,30 @@ class KeptBatches:
         self.step = self.num_seen = self.num_wanted = self._num_bytes = 0
         self._batches: list[Any] = []
         self._weights: list[tuple[Tensor, Tensor]] = []
-        self._last_index, self._is_used, self._is_due_soon = -1, False, False
+        self._last_index = -1
+        self._is_used = False
+        self._is_due_soon = False
         self.limit = math.inf
 
     def add(self, trainer: Trainer, batch: Any, num: int, is_due_soon: bool) -> None:
         """Keep a batch unless there are ``num``; start again after a replay, or to have recent ones for the next."""
         if self._last_index == (index := trainer.fit_loop.total_batch_idx):  # from another monitor
             return
-        is_new, self._is_due_soon = is_due_soon and not self._is_due_soon, is_due_soon
+        is_new = is_due_soon and not self._is_due_soon
+        self._is_due_soon = is_due_soon
         if self._is_used or not self.num_seen or (is_new and self.num_seen >= num):
-            self._batches, self._weights, self._is_used = [], [], False
-            self.step, self.num_seen, self._num_bytes = trainer.global_step, 0, 0
+            self._batches = []
+            self._weights = []
+            self._is_used = False
+            self.step = trainer.global_step
+            self.num_seen = 0
+            self._num_bytes = 0
             params = [p for p in trainer.lightning_module.parameters() if p.requires_grad]
             with nullcontext() if ranks_agree(trainer) else common_weights(trainer):
                 self._weights = [(p, p.detach().to("cpu", copy=True)) for p in params]
-        self._last_index, self.num_seen, self.num_wanted = index, self.num_seen + 1, num
+        self._last_index = index
+        self.num_seen = self.num_seen + 1
+        self.num_wanted = num
         if self.num_seen <= num:
             self._num_bytes += sum(x.numel() * x.itemsize for x in tensors_in(batch).values())
             self._batches += [clone_batch(batch)] if self._num_bytes <= MAX_BYTES else []
@@ -96,7 +105,8 @@ class KeptBatches:
     def replay(self, trainer: Trainer) -> Generator[Any, None, None]:
         """Load the weights, which the caller restores, and yield equally many batches on each rank; a collective."""
         negative, num_bytes = reduce_max(trainer, [-len(self._batches), self._num_bytes])
-        self._is_used, self.limit = True, -negative if num_bytes > MAX_BYTES else math.inf
+        self._is_used = True
+        self.limit = -negative if num_bytes > MAX_BYTES else math.inf
         for param, weight in self._weights:
             param.data.copy_(weight)
         yield from map(clone_batch, self._batches[: -int(negative)])
@@ -146,9 +156,14 @@ class GradientCollector:
             expect(value is None or value >= 1, name, "at least 1", value, remedy)
         remedy = "The default is 'extra', extra passes."
         expect_one_of(source, GradientSource, "source", remedy)
-        self.num_gradients, self.num_coordinates = num_gradients, num_coordinates
-        self.batch_size, self.train_mode, self.loss_fn = batch_size, train_mode, loss_fn
-        self.seed, self.source, self.sketch = seed, source, sketch
+        self.num_gradients = num_gradients
+        self.num_coordinates = num_coordinates
+        self.batch_size = batch_size
+        self.train_mode = train_mode
+        self.loss_fn = loss_fn
+        self.seed = seed
+        self.source = source
+        self.sketch = sketch
         self.settings: dict[str, Any] = dict(vars(self))
         given = {"batch_size": batch_size, "loss_fn": loss_fn, "train_mode": train_mode or False}
         idle = [name for name, value in given.items() if value not in (None, True)]
@@ -157,9 +172,13 @@ class GradientCollector:
                 f"`{idle[0]}` has no effect with source='{source}': the gradients are those of training."
             )
         self.steps = None if source == "extra" else StepGradients(source)
-        self.kept, self.first_calls = KeptBatches(), 0.0
+        self.kept = KeptBatches()
+        self.first_calls = 0.0
         self.trouble: Trouble | None = None
-        self._sampled_at, self._num_drawn, self._pass_seconds = -1, 0, 0.0  # of the last sample
+        # These describe the last sample.
+        self._sampled_at = -1
+        self._num_drawn = 0
+        self._pass_seconds = 0.0
         self._last: GradientSample | None = None
         self._columns: tuple[dict[str, int], Columns] | None = None
 
@@ -191,7 +210,8 @@ class GradientCollector:
         self, trainer: Trainer, pl_module: LightningModule, num_passes: int
     ) -> MessageLike:
         """Return what is collected, for the start message."""
-        num, ranks = self.coordinates(pl_module).num_coordinates, trainer.world_size
+        num = self.coordinates(pl_module).num_coordinates
+        ranks = trainer.world_size
         of_ranks = f" on each of {ranks} ranks" if ranks > 1 else ""
         kind = "extra" if can_draw(trainer.train_dataloader) else "repeated training"
         what = {
@@ -209,7 +229,8 @@ class GradientCollector:
         row = wide_dtype(params).itemsize * self.coordinates(pl_module).num_coordinates
         if self.steps is not None:
             return num_copies * row * self.steps.num_gradients(trainer)
-        sample, sizes = row * self.num_gradients, [param.nbytes for param in params]
+        sample = row * self.num_gradients
+        sizes = [param.nbytes for param in params]
         collecting = sample + snapshot_bytes(pl_module) + sum(sizes)
         if self.sketch:
             collecting += max(sizes) + sum(sizes) // BLOCK
@@ -217,7 +238,10 @@ class GradientCollector:
 
     def reset(self) -> None:
         """Free the last sample, and remove hooks."""
-        self._last, self._columns, self.trouble, self.kept = None, None, None, KeptBatches()
+        self._last = None
+        self._columns = None
+        self.trouble = None
+        self.kept = KeptBatches()
         if self.steps is not None:
             self.steps.abandon()
 
@@ -243,7 +267,8 @@ class GradientCollector:
             with nullcontext() if ranks_agree(trainer) else common_weights(trainer):
                 table = self._own_gradients(trainer, pl_module, budget)
             table = gather_interleaved(table, trainer.world_size)  # in the order of the draws
-            self._sampled_at, self._num_drawn = trainer.global_step, len(table)
+            self._sampled_at = trainer.global_step
+            self._num_drawn = len(table)
             step = self.kept.step if self.kept.num_seen else trainer.global_step
             self._last = self._comparable(table, self.coordinates(pl_module), step)
         return self._last if len(self._last.rows) > 1 else None
@@ -291,7 +316,9 @@ class GradientCollector:
         size = self.batch_size or loader_batch_size(loader)
         is_exact = is_drawn and size != 1 and draws_from_all_rows(trainer, loader)
         declared = size if has_plain_batches(loader) else None
-        step, rank, num_ranks = trainer.global_step, trainer.global_rank, trainer.world_size
+        step = trainer.global_step
+        rank = trainer.global_rank
+        num_ranks = trainer.world_size
         generator = torch.Generator().manual_seed(_mixed(self.seed, step, 0))
         # For dropout and augmentation.
         seed_torch(_mixed(self.seed, step, rank + 1), training_devices(trainer))
@@ -306,7 +333,8 @@ class GradientCollector:
             num_samples = (is_exact and size) or count(batch, loader) or self.batch_size
             gradient = gradient_of(trainer, pl_module, batch, self.loss_fn)
             if gradient is not None:
-                row[:-1], row[-1] = coordinates.of(gradient), num_samples or -1
+                row[:-1] = coordinates.of(gradient)
+                row[-1] = num_samples or -1
             row[-1].item()  # waits for the device
             return time.perf_counter() - begin
 
@@ -319,7 +347,8 @@ class GradientCollector:
             self._pass_seconds = min(seconds, default=0.0)
             if budget is not None:
                 num_each = math.ceil(budget.num_affordable(trainer, self._pass_seconds) / num_ranks)
-                table, num_left = table[:num_each], max(num_each - len(seconds), 0)
+                table = table[:num_each]
+                num_left = max(num_each - len(seconds), 0)
                 passes = budget.progress(islice(passes, num_left), num_left)
             seconds += passes
         if seconds:

@@ -74,10 +74,12 @@ class GradientMonitor(Monitor):
         save_figure: bool = False,
     ) -> None:
         super().__init__(every_n_steps, every_n_epochs, max_overhead, 1, self.collector_interval)
-        self.collector, self.takes_passes = collector, collector.takes_passes
+        self.collector = collector
+        self.takes_passes = collector.takes_passes
         self._recorder = self._make_collected()
         self.schedule.sizes = self._recorder.sizes(num_ranks=1)
-        self.log_layers, self.save_figure = log_layers, save_figure
+        self.log_layers = log_layers
+        self.save_figure = save_figure
         self.reset()
 
     def _interpret_history(self) -> list[Finding]:

@@ -30,7 +30,8 @@ class GuardedCallback(Reporter, TrainerCallback):
             _guard_hooks(cls)
 
     def __init__(self) -> None:
-        self._guard, self._has_cleaned_up = Guard(self), False
+        self._guard = Guard(self)
+        self._has_cleaned_up = False
         self._result_store = ResultStore()
 
     def _before_step(self, trainer: Trainer, function: Callable[..., None], *args: Any) -> None:
@@ -45,7 +46,8 @@ class GuardedCallback(Reporter, TrainerCallback):
         if rendezvous is not None and rendezvous.awaited_in == f"after {self._guard.position}":
             self._before_step(trainer, lambda: None)
         if not self._has_cleaned_up:
-            self._has_cleaned_up, error = True, RuntimeError(self._guard.cause)
+            self._has_cleaned_up = True
+            error = RuntimeError(self._guard.cause)
             with suppress(Exception):  # the state may be inconsistent, and the cause is reported
                 self.on_exception(trainer, trainer.lightning_module, error)
         if hook == "on_train_end":
@@ -65,7 +67,8 @@ def _guarded_hook(name: str, hook: Callable[..., None]) -> Callable[..., None]:
             return hook(self, trainer, *args, **kwargs)
         # A subclass may have replaced `setup`.
         if name == "setup" or (name == "on_fit_start" and not self._guard.is_set_up):
-            self._guard, self._has_cleaned_up = Guard(self, trainer), False
+            self._guard = Guard(self, trainer)
+            self._has_cleaned_up = False
         elif name == "on_train_start" and not Run.of(trainer).has_no_steps:
             preflight(trainer, self)  # all ranks take part, also one whose monitor has stopped
         bound = partial(hook, self, trainer, *args, **kwargs)

@@ -159,17 +159,20 @@ class LookSchedule:
             return Choice("look", full)
         if progress >= 1:
             return Choice("look", self.final_size(seconds))
-        budget, charged = self._budget(seconds), self._charged(seconds, progress)
+        budget = self._budget(seconds)
+        charged = self._charged(seconds, progress)
         is_wanted = not self.alternates or now >= self.last_full + self.full_every * self.every
         if is_wanted and charged + self._full_estimate <= budget:
             return Choice("look", full)
 
         is_behind = self._is_behind(progress)
-        limit, used = budget, charged
+        limit = budget
+        used = charged
         if is_behind and progress:
             # Borrow from the next quarter: warm-up inflates the estimate from the first measurement.
             ahead = min(progress + 1 / NUM_PARTS, 1.0) / progress
-            limit, used = self.max_overhead * seconds * ahead, self.spent - self.spent_on_first
+            limit = self.max_overhead * seconds * ahead
+            used = self.spent - self.spent_on_first
         if is_behind and used + self.cost_of(self.sizes.smallest) <= limit:
             return Choice("look", self._size_within(budget - charged, self.sizes.smallest))
         if self._budget_for_glance(used) <= limit:
@@ -187,7 +190,8 @@ class LookSchedule:
     ) -> None:
         """Charge a measurement, whose ``cost`` excludes ``first_calls``, and decide again one interval later."""
         if self.begin is None:
-            self.begin, self.spent_on_first = now, cost
+            self.begin = now
+            self.spent_on_first = cost
         elif kind == "look":
             self.num_later += 1
         self.first_calls += first_calls
@@ -244,7 +248,8 @@ class LookSchedule:
         return self._size_within(math.inf if self.look_cost <= NEGLIGIBLE else seconds, smallest)
 
     def _size_within(self, seconds: float, smallest: int) -> int:
-        full, multiple = self.sizes.full, self.sizes.multiple
+        full = self.sizes.full
+        multiple = self.sizes.multiple
         if self.look_cost <= max(seconds, 0.0):
             return full
         size = int(full * seconds / self.look_cost) // multiple * multiple

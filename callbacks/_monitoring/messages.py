@@ -14,7 +14,8 @@ from lightning_sgd.callbacks._monitoring.look_schedule import LookSchedule
 
 T = TypeVar("T")
 
-NOTICEABLE_SECONDS, NOTICEABLE_BYTES = 2.0, 100e6
+NOTICEABLE_SECONDS = 2.0
+NOTICEABLE_BYTES = 100e6
 """A measurement that takes this much is announced before it runs."""
 PROGRESS_SECONDS = 10.0
 """Time between two progress lines."""

@@ -259,7 +259,8 @@ class Monitor(GuardedCallback):
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Expect a checkpoint after this hook, for this stage only: ``trainer.test`` restores callbacks, too."""
         expect_supported(trainer, self)
-        self._restored, self._clock_start = False, None
+        self._restored = False
+        self._clock_start = None
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Clear an earlier fit, unless this one resumes from a checkpoint."""
@@ -269,13 +270,16 @@ class Monitor(GuardedCallback):
         self._result_store.leave_state(trainer, {})
         if not self._restored:
             self._forget()
-        self._unsupported, self._warning, self._has_spoken = None, "", False
+        self._unsupported = None
+        self._warning = ""
+        self._has_spoken = False
         if self.takes_passes:
             self._preprocessing = observe(trainer, self._preprocessing).preprocessing
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Make the first measurement, unless the run is resumed, and print the start message."""
-        self._run_length, self._decided_at = num_training_steps(trainer), trainer.global_step
+        self._run_length = num_training_steps(trainer)
+        self._decided_at = trainer.global_step
         # After resuming, the next measurement may be far away, and EarlyStopping fails without a value.
         keep_metrics(trainer, self._under_own_keys(trainer, self._last_values))
         self._clock_start = time.perf_counter()
@@ -326,7 +330,8 @@ class Monitor(GuardedCallback):
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Measure the final model, and print the end message."""
         self._look_if_affordable(trainer, pl_module, last=True)
-        self._seconds_before, self._clock_start = self._seconds(), None
+        self._seconds_before = self._seconds()
+        self._clock_start = None
         if has_override(self, "conclude"):
             report_findings(trainer, self, self._call_override(self.conclude, trainer, pl_module))
             return
@@ -612,7 +617,9 @@ class Monitor(GuardedCallback):
             values = {key: value for key, value in values.items() if key not in self._last_keys}
         self._log(trainer, values, num_uncounted)
         self._charge(trainer, kind, count, time.perf_counter() - begin)
-        self._measured_at, self._last_count, self._last_kind = step, count, kind
+        self._measured_at = step
+        self._last_count = count
+        self._last_kind = kind
         self._warn_of_findings(trainer, pl_module)
 
     def _was_partial(self) -> bool:
@@ -632,7 +639,8 @@ class Monitor(GuardedCallback):
 
     def _charge(self, trainer: Trainer, kind: LookKind, count: int, seconds: float) -> None:
         self._seconds_before -= seconds
-        is_first, first_calls = self.schedule.begin is None, self.take_first_calls()
+        is_first = self.schedule.begin is None
+        first_calls = self.take_first_calls()
         once = min(first_calls, seconds) if is_first else 0.0
         # The slowest rank counts: all schedules must stay equal, or one rank would measure without the others.
         cost, once = reduce_max(trainer, [seconds - once, once])

@@ -20,7 +20,8 @@ from lightning_sgd.callbacks._monitoring.recorders.optimizer_reader import (
 )
 from lightning_sgd.functional.noise.spikes import SEVERE, SPARED, NormHistory
 
-NOTICEABLE, NEARLY_ALL = 0.1, 0.8
+NOTICEABLE = 0.1
+NEARLY_ALL = 0.8
 """Fractions of clipped steps: a threshold that slows SGD, and one that sets the length of its steps."""
 
 
@@ -42,7 +43,8 @@ class Clipping(NamedTuple):
     @classmethod
     def of(cls, trainer: Trainer) -> Clipping:
         """Read the settings of a run."""
-        module, by_norm = trainer.lightning_module, trainer.gradient_clip_algorithm != "value"
+        module = trainer.lightning_module
+        by_norm = trainer.gradient_clip_algorithm != "value"
         is_own = hooks_get_votes(trainer) or is_overridden("configure_gradient_clipping", module)
         kinds = () if is_own else tuple(map(type, trainer.optimizers))
         threshold = trainer.gradient_clip_val if by_norm else None

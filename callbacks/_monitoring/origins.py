@@ -42,7 +42,8 @@ class _Spy:
     """Stand in for a sequence, and note which items are read."""
 
     def __init__(self, items: Any) -> None:
-        self._items, self.keys_read = items, set[Any]()
+        self._items = items
+        self.keys_read: set[Any] = set()
 
     def __getitem__(self, key: Any) -> Any:
         self.keys_read.add(int(key) % len(self))
@@ -133,8 +134,12 @@ def assuming_random_labels(finding: Finding) -> Finding:
 
 def origins_of(dataset: Any, own: Tensor, has_time: Callable[[], bool] = lambda: True) -> Origins:
     """Follow indices through subsets, and wrappers that are seen to keep the order; a few samples are loaded."""
-    indices, layer, classes = own, dataset, None
-    split, is_wrapped, is_in_doubt = None, False, False
+    indices = own
+    layer = dataset
+    classes = None
+    split = None
+    is_wrapped = False
+    is_in_doubt = False
     for _ in range(_MAX_DEPTH):
         with suppress(Exception):  # a property may raise, and labels are shown as numbers then
             classes = getattr(layer, "classes", None) if classes is None else classes
@@ -145,7 +150,8 @@ def origins_of(dataset: Any, own: Tensor, has_time: Callable[[], bool] = lambda:
             indices = indices % len(layer.dataset) if isinstance(layer.dataset, Sized) else indices
             split, layer, is_in_doubt = layer, layer.dataset, is_wrapped
         elif name := _field(layer, lambda x: isinstance(x, Dataset)):
-            layer, is_wrapped = getattr(layer, name), True
+            layer = getattr(layer, name)
+            is_wrapped = True
         else:
             break
     is_known = split is not None or not _has_subset(layer)

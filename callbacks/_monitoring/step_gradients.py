@@ -83,7 +83,8 @@ class StepGradients:
             return
         self.abandon()
         self._factor = trainer.accumulate_grad_batches / loss_scale(trainer)
-        num_rows, step = trainer.accumulate_grad_batches, trainer.global_step
+        num_rows = trainer.accumulate_grad_batches
+        step = trainer.global_step
         self._hooks = GradientHooks(ModuleIndex(trainer.lightning_module), columns, num_rows, step)
 
     def begin_batch(self, trainer: Trainer, batch: Any, batch_idx: int) -> None:
@@ -107,7 +108,9 @@ class StepGradients:
         if hooks is None:
             return None
         hooks.remove()
-        rows, sizes, num_batches = hooks.rows * self._factor, torch.tensor(hooks.sizes), 1
+        rows = hooks.rows * self._factor
+        sizes = torch.tensor(hooks.sizes)
+        num_batches = 1
         if self.source == "ranks":
             rows, sizes, num_batches = _mean_of_batches(rows, sizes)
         if hooks.has_moved:
@@ -116,7 +119,8 @@ class StepGradients:
         table = torch.cat([rows, sizes.to(rows)[:, None]], dim=1)
         table = gather_interleaved(table, trainer.world_size)
         rows, sizes = table[:, :-1], table[:, -1]
-        size, layers = int(sizes.max()), hooks.columns.layers
+        size = int(sizes.max())
+        layers = hooks.columns.layers
         sample = GradientSample(rows[sizes == size], size * num_batches, layers, hooks.step)
         is_measured = not hooks.has_moved and len(sample.rows) > 1
         sample = sample.finite()
@@ -144,18 +148,25 @@ class GradientHooks(Taps):
 
     def __init__(self, index: ModuleIndex, columns: Columns, num_rows: int, step: int) -> None:
         super().__init__()
-        self.columns, self.step, self.sizes = columns, step, [0] * num_rows
+        self.columns = columns
+        self.step = step
+        self.sizes = [0] * num_rows
         params = list(index.trainable().values())
-        shape, wide = (num_rows, columns.num_coordinates), wide_dtype(params)
+        shape = (num_rows, columns.num_coordinates)
+        wide = wide_dtype(params)
         self.rows = torch.full(shape, math.nan, dtype=wide, device=params[0].device)
-        self._row, self._is_empty, self.has_moved = 0, True, False
+        self._row = 0
+        self._is_empty = True
+        self.has_moved = False
         pairs = enumerate(zip(columns.layers, params, strict=True))
         self._params = {name: (number, p, p._version) for number, (name, p) in pairs}
         self.attach(index, self._record)
 
     def begin_batch(self, number: int, size: int) -> None:
         """Expect the backward pass of the micro-batch ``number`` of the step, which has ``size`` samples."""
-        self._row, self.sizes[number], self._is_empty = number, size, True
+        self._row = number
+        self.sizes[number] = size
+        self._is_empty = True
 
     def _record(self, name: str, gradient: Tensor) -> None:
         number, param, version = self._params[name]

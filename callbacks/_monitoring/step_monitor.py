@@ -27,7 +27,10 @@ from lightning_sgd.callbacks._monitoring.recorders.recorder import Follower, Rec
 
 Source: TypeAlias = Literal["auto", "extra", "microbatches", "ranks"]
 
-NUM_POINTS, MIN_INTERVAL, MAX_INTERVAL, OPEN_ENDED_INTERVAL = 60, 4, 100, 20
+NUM_POINTS = 60
+MIN_INTERVAL = 4
+MAX_INTERVAL = 100
+OPEN_ENDED_INTERVAL = 20
 """The default interval gives so many points per run, within these limits; the last is for an unknown length."""
 FREE_SECONDS = 1.0
 """Every step is recorded until that has taken so much more than its half of the budget."""
@@ -163,7 +166,8 @@ class StepMonitor(GradientMonitor):
         self._recorder = self._make_collected()
         if self._is_auto and "recorder" in state_dict:
             state_dict = state_dict["recorder"]
-            self._recorder, self._recording_seconds = self.make_recorder(), state_dict["seconds"]
+            self._recorder = self.make_recorder()
+            self._recording_seconds = state_dict["seconds"]
         self._recorder.load_state_dict(dict(state_dict))
 
     def _followers(self) -> list[Follower]:
@@ -204,7 +208,8 @@ class StepMonitor(GradientMonitor):
         # The variance of the estimate of ‖G‖² falls with the square of the number of gradients.
         self.schedule.sizes = sizes._replace(full=2 * sizes.full) if is_pooled else sizes
         if self._has_default_interval:
-            length, every = num_training_steps(trainer), OPEN_ENDED_INTERVAL
+            length = num_training_steps(trainer)
+            every = OPEN_ENDED_INTERVAL
             if math.isfinite(length):
                 every = min(max(int(length) // NUM_POINTS, MIN_INTERVAL), MAX_INTERVAL)
             is_rare = self.takes_passes and not is_pooled

@@ -101,8 +101,12 @@ class AdversarialStep:
         keys: tuple[str | int | None, str | int | None],
         forward_fn: ForwardFunction | None,
     ) -> None:
-        self.module, self.attack, self.objective = module, attack, objective
-        self.ratio, self.beta, self.keys = ratio, beta, keys
+        self.module = module
+        self.attack = attack
+        self.objective = objective
+        self.ratio = ratio
+        self.beta = beta
+        self.keys = keys
         self.forward_fn = forward_fn
         self._is_checked = False
 
@@ -284,7 +288,8 @@ def _position_mask(criterion: Criterion) -> Tensor | None:
 
 def _log_probabilities(criterion: Criterion, outputs: Tensor) -> Tensor:
     """Compute log probabilities that are constant at ignored positions, so that padding adds no divergence."""
-    logits, mask = criterion.logits(outputs), _position_mask(criterion)
+    logits = criterion.logits(outputs)
+    mask = _position_mask(criterion)
     return log_softmax(logits if mask is None else logits.where(mask.unsqueeze(1), 0), dim=1)
 
 

@@ -125,11 +125,16 @@ class AdversarialTraining(Reporter, TrainerCallback):
         forward_fn: ForwardFunction | None = None,
         save_figure: bool = True,
     ) -> None:
-        self.attack, self.objective, self.ratio = attack, objective, ratio
+        self.attack = attack
+        self.objective = objective
+        self.ratio = ratio
         self.eval_attack = attack if eval_attack is None else eval_attack
-        self.beta, self.schedule = beta, EpsSchedule(warmup, eps_schedule)
-        self.num_eval_batches, self.save_figure = num_eval_batches, save_figure
-        self.keys, self.forward_fn = (input_key, target_key), forward_fn
+        self.beta = beta
+        self.schedule = EpsSchedule(warmup, eps_schedule)
+        self.num_eval_batches = num_eval_batches
+        self.save_figure = save_figure
+        self.keys = (input_key, target_key)
+        self.forward_fn = forward_fn
         check_settings(attack, self.eval_attack, objective, ratio, beta, num_eval_batches)
         # Computed once, because Lightning asks for it in every hook.
         self._state_key = make_state_key(
@@ -140,7 +145,8 @@ class AdversarialTraining(Reporter, TrainerCallback):
             objective=objective,
             ratio=ratio,
         )
-        self._is_passive, self._restored = False, False
+        self._is_passive = False
+        self._restored = False
         self.num_batches = 0
         self.validations: list[list[float]] = []
         """Optimizer step, robust loss and robust accuracy of each validation; no accuracy without classes."""
@@ -170,7 +176,8 @@ class AdversarialTraining(Reporter, TrainerCallback):
         self._is_passive = self is not next(
             each for each in callbacks if isinstance(each, AdversarialTraining)
         )
-        self._restored, self._evaluation = False, None
+        self._restored = False
+        self._evaluation = None
         self._step = AdversarialStep(
             pl_module,
             self.attack,
@@ -187,7 +194,9 @@ class AdversarialTraining(Reporter, TrainerCallback):
         self._result_store.leave_state(trainer, {})
         refuse_unsupported(trainer, pl_module, self.objective)
         if not self._restored:
-            self.num_batches, self.validations, self.curve = 0, [], None
+            self.num_batches = 0
+            self.validations = []
+            self.curve = None
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Replace the step of the training loop, and announce the settings."""
@@ -315,7 +324,8 @@ class AdversarialTraining(Reporter, TrainerCallback):
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Release the loop and the module."""
         self._patches.remove()
-        self._step, self._evaluation = None, None
+        self._step = None
+        self._evaluation = None
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Leave the curve to the process that started this one, where Lightning forked."""
@@ -365,7 +375,8 @@ class AdversarialTraining(Reporter, TrainerCallback):
     # Messages.
 
     def _announcement(self, trainer: Trainer) -> MessageLike:
-        attack, passes = self.attack, self.attack.steps
+        attack = self.attack
+        passes = self.attack.steps
         part = "" if self.ratio == 1 else f" of {self.ratio:.0%} of the samples"
         cost = {
             "madry": f"{passes} extra forward and backward passes per batch",

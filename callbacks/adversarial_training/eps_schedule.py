@@ -25,7 +25,8 @@ class EpsSchedule:
         expect(0 <= warmup <= 1, "warmup", "in [0, 1]", warmup, "It is a fraction of the run.")
         if function is not None and warmup != WARMUP:
             warn_no_effect("`warmup` has no effect when `eps_schedule` is set.")
-        self.warmup, self.function = warmup, function
+        self.warmup = warmup
+        self.function = function
         self.num_steps = math.inf
 
     def begin(self, trainer: Trainer) -> None:

@@ -25,24 +25,24 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 STEM = "robust_curve"
-NUM_SUMS, NUM_CURVE_SUMS = 3, 4 + 2 * len(SHARES)
+NUM_SUMS = 3
+NUM_CURVE_SUMS = 4 + 2 * len(SHARES)
 
 
 class RobustEvaluation:
     """Attacks the batches of an evaluation."""
 
     def __init__(self, step: AdversarialStep, attack: LpAttack, device: torch.device) -> None:
-        self.step, self.attack = step, attack
+        self.step = step
+        self.attack = attack
         self.sums = torch.zeros(NUM_SUMS, device=device)
         self.first: tuple[ModelCall, Tensor, Tensor] | None = None
 
     def add(self, batch: Any) -> None:
         """Attack a batch, and keep the first one for the curve."""
         places, model = self.step.read(batch)
-        inputs, targets = (
-            value_at(batch, places.inputs),
-            self.step.targets(batch, places, self.attack),
-        )
+        inputs = value_at(batch, places.inputs)
+        targets = self.step.targets(batch, places, self.attack)
         self.sums = self.sums + robust_sums(self.attack, model, inputs, targets)
         if self.first is None:
             self.first = model, inputs, targets

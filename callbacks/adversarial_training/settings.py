@@ -52,7 +52,8 @@ def refuse_unsupported(trainer: Trainer, pl_module: LightningModule, objective: 
             "training_step(self, batch, batch_idx)."
         )
     if objective in ("trades", "free"):
-        is_automatic, expected = pl_module.automatic_optimization, f"True for `{objective}`"
+        is_automatic = pl_module.automatic_optimization
+        expected = f"True for `{objective}`"
         remedy = "Use `madry` or `fast`."
         expect(is_automatic, "automatic_optimization", expected, is_automatic, remedy)
     if objective == "free":

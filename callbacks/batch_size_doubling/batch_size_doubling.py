@@ -172,7 +172,9 @@ class BatchSizeDoubling(Reporter, TrainerCallback):
                     warn_no_effect(f"`{name}` has no effect when `plan` is set.")
         if lr == "keep" and critical_batch_size is not None:
             warn_no_effect("`critical_batch_size` has no effect with lr='keep': set lr='scale'.")
-        self.plan, self.max_batch_size, self.critical = plan, max_batch_size, critical_batch_size
+        self.plan = plan
+        self.max_batch_size = max_batch_size
+        self.critical = critical_batch_size
         self.when: When = when
         self.mode: Mode = mode
         self.remainder: Remainder = remainder
@@ -191,10 +193,13 @@ class BatchSizeDoubling(Reporter, TrainerCallback):
 
     def _reset(self) -> None:
         self._counted = 1  # samples of a batch, where the loader wrongly declares 1
-        self._factor, self._lr_factor = 1, 1.0
+        self._factor = 1
+        self._lr_factor = 1.0
         self._loaded_factor = 1  # asked of the loader; becomes `_factor` when such a batch arrives
-        self._last_switch, self._last_step = 0, 0
-        self._num_steps, self._num_plain = 0, 0
+        self._last_switch = 0
+        self._last_step = 0
+        self._num_steps = 0
+        self._num_plain = 0
         self._num_loaded: float = 0  # batches of an epoch at the first batch size
 
     @property
@@ -256,7 +261,8 @@ class BatchSizeDoubling(Reporter, TrainerCallback):
         goes_on = 0 < trainer.global_step == self._last_step
         if not (self._is_resumed or goes_on):
             self._reset()
-        self._growth, self._accumulated = None, trainer.accumulate_grad_batches
+        self._growth = None
+        self._accumulated = trainer.accumulate_grad_batches
         if self.mode == "reload":
             # Before Lightning asks for the first loader.
             self._data = ReloadedData(trainer, self._loaded_factor)
@@ -267,7 +273,8 @@ class BatchSizeDoubling(Reporter, TrainerCallback):
         growth = self._prepare(trainer)
         if trainer.global_step == 0:
             self._factor = growth.factor(0, 0)
-        self._last_step, self._num_batches = trainer.global_step, 0
+        self._last_step = trainer.global_step
+        self._num_batches = 0
         if self.mode == "accumulate":
             trainer.accumulate_grad_batches = self._accumulated * self._factor
         for optimizer in trainer.optimizers if self.lr == "scale" else ():
@@ -303,7 +310,8 @@ class BatchSizeDoubling(Reporter, TrainerCallback):
         self, trainer: Trainer, pl_module: LightningModule, optimizer: Optimizer
     ) -> None:
         """Turn the gradient of a step with fewer batches into their mean, before it is clipped."""
-        num, full = self._num_batches, trainer.accumulate_grad_batches
+        num = self._num_batches
+        full = trainer.accumulate_grad_batches
         if pl_module.automatic_optimization and 0 < num < full:
             for param in (p for group in optimizer.param_groups for p in group["params"]):
                 if param.grad is not None and self.remainder == "rescale":
@@ -384,9 +392,12 @@ class BatchSizeDoubling(Reporter, TrainerCallback):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore :meth:`state_dict`."""
         self._is_resumed = True
-        self._factor, self._lr_factor = state_dict["factor"], state_dict["lr_factor"]
-        self._last_switch, self._last_step = state_dict["last_switch"], 0
-        self._num_steps, self._num_plain = state_dict["num_steps"], state_dict["num_plain"]
+        self._factor = state_dict["factor"]
+        self._lr_factor = state_dict["lr_factor"]
+        self._last_switch = state_dict["last_switch"]
+        self._last_step = 0
+        self._num_steps = state_dict["num_steps"]
+        self._num_plain = state_dict["num_plain"]
         self._num_loaded = state_dict.get("num_loaded", 0)
         self._counted = state_dict.get("counted", 1)
         if self.mode == "reload":
@@ -420,7 +431,8 @@ class BatchSizeDoubling(Reporter, TrainerCallback):
                 self.plan, self._batch_size, largest if self._is_counted else 2**31
             )
             if self.max_batch_size is not None:
-                size, given = self._batch_size, self.max_batch_size
+                size = self._batch_size
+                given = self.max_batch_size
                 remedy = f"The initial effective batch size is {size}."
                 expect(given >= size, "max_batch_size", f"at least {size}", given, remedy)
                 largest = min(largest, given // size)
@@ -434,12 +446,14 @@ class BatchSizeDoubling(Reporter, TrainerCallback):
     def _count_samples(self, trainer: Trainer, batch: Any) -> None:
         """Plan again if the loader declares no batch size, or the 1 that a subclass of ``DataLoader`` inherits."""
         loader = trainer.train_dataloader
-        declared, size = loader_batch_size(loader), batch_size_of(batch, loader)
+        declared = loader_batch_size(loader)
+        size = batch_size_of(batch, loader)
         if declared in (1, None):  # ranks must plan alike
             size = int(reduce_max(trainer, [size or 0])[0]) or None
         if size and (declared is None or (declared == 1 and size != self._counted)):
             trainer.accumulate_grad_batches = self._accumulated
-            self._counted, self._growth = size, None
+            self._counted = size
+            self._growth = None
             self._factor = self._prepare(trainer).factor(0, 0)
             trainer.accumulate_grad_batches *= self._factor
             rank_zero_info(
@@ -469,7 +483,8 @@ class BatchSizeDoubling(Reporter, TrainerCallback):
 
     def _wanted(self, trainer: Trainer, epoch: int) -> int:
         """Return the multiple of the first batch size for the next step."""
-        growth, step = self._prepare(trainer), trainer.global_step
+        growth = self._prepare(trainer)
+        step = trainer.global_step
         if self.when == "planned":
             return growth.factor(step, epoch)
         scale = monitor_of(trainer).noise_scale
@@ -478,7 +493,8 @@ class BatchSizeDoubling(Reporter, TrainerCallback):
         return 2 * self._factor if is_due and pays else self._factor
 
     def _switch(self, trainer: Trainer, factor: int) -> None:
-        before, self._factor = self.batch_size, factor
+        before = self.batch_size
+        self._factor = factor
         self._last_switch = trainer.global_step
         if self.lr == "scale":
             scale = math.inf if self.critical is None else max(self.critical - 2, 0.0)
@@ -505,7 +521,8 @@ class BatchSizeDoubling(Reporter, TrainerCallback):
             trainer.accumulate_grad_batches = self._accumulated
         if self._data is not None:
             self._data.restore()
-        self._growth, self._data = None, None
+        self._growth = None
+        self._data = None
 
     def _introduction(self) -> MessageLike:
         every = self.unit if self.every == 1 else f"{self.every} {self.unit}s"

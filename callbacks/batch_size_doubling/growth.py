@@ -51,16 +51,19 @@ class Growth:
             reloaded: Returns the steps of an epoch by the multiple, where the batch size changes between epochs only.
         """
         last_change = max(self.plan) if self.plan else self.every * (self.largest.bit_length() - 1)
-        step, factor = 0, 1
+        step = 0
+        factor = 1
         for epoch in count():
-            first, batch = step, 0
+            first = step
+            batch = 0
             if reloaded is not None:
                 step += reloaded(self.factor(step, epoch))
             else:
                 while batch < num_batches:
                     wanted = self.factor(step, epoch)
                     factor = wanted if can_switch(batch, factor, wanted) else factor
-                    batch, step = batch + factor, step + 1
+                    batch = batch + factor
+                    step = step + 1
             yield step - first
             if step == first or (first if self.unit == "step" else epoch) >= last_change:
                 return

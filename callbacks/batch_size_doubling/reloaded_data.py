@@ -33,7 +33,8 @@ class ReloadedData:
         expect(bool(owners), "mode", "'accumulate'", got, _REMEDY)
         got = Words("'reload' for a loader passed to `fit`")
         expect(source.is_module(), "mode", "'accumulate'", got, _REMEDY)
-        self._owner, self._batch_size = owners[0], _size(owners[0])
+        self._owner = owners[0]
+        self._batch_size = _size(owners[0])
         self._patches = Patches()
         self._patches.replace(trainer, "reload_dataloaders_every_n_epochs", 1)
         self._patches.wrap(trainer.fit_loop, "setup_data", self._load)
@@ -62,7 +63,8 @@ class ReloadedData:
         self._patches.remove()
 
     def _load(self, setup_data: Callable[[], None]) -> None:
-        trainer, hparams = self._trainer, self._owner.hparams
+        trainer = self._trainer
+        hparams = self._owner.hparams
         interval = trainer.val_check_interval
         is_within_epoch = isinstance(interval, int) and trainer.check_val_every_n_epoch is not None
         may_exceed_epoch = is_within_epoch and self._factor > 1

@@ -30,7 +30,8 @@ def monitor_of(trainer: Trainer) -> MeasuresNoiseScale:
 def refuse_separate_jobs(trainer: Trainer, mode: Mode, when: str) -> None:
     """Raise if replicas in separate jobs could disagree on the batch size, or one that joins could not adopt it."""
     if (trainer.distributed_sampler_kwargs or {}).get("num_replicas", 1) > trainer.world_size:
-        name, remedy = type(trainer.strategy).__name__, "Use the default, or LocalSGDStrategy."
+        name = type(trainer.strategy).__name__
+        remedy = "Use the default, or LocalSGDStrategy."
         expect(mode != "reload", "mode", f"'accumulate' with {name}", mode, remedy)
         expect(when == "planned", "when", f"'planned' with {name}", when, remedy)
 

@@ -64,7 +64,8 @@ def is_plannable(trainer: Trainer) -> bool:
 
 def advise(trainer: Trainer, clock: StepClock, ranks: list[StepTimes], batch_size: int) -> Finding:
     """Measure the links, record the inputs of a plan, and return the step time with any advice; a collective."""
-    strategy, times = trainer.strategy, mean_times(ranks)
+    strategy = trainer.strategy
+    times = mean_times(ranks)
     measured = step_time(times)
     if not is_plannable(trainer):
         return measured
@@ -158,7 +159,9 @@ def _faster_strategy(plan: Plan, times: StepTimes) -> Finding:
 
 def measure_links(trainer: Trainer, ranks_per_node: int, num_parameters: float) -> dict[str, float]:
     """Return the latency in seconds and bandwidths in bits per second, or raise ``ConnectionError``; a collective."""
-    rank, num_ranks, k = trainer.global_rank, trainer.world_size, ranks_per_node
+    rank = trainer.global_rank
+    num_ranks = trainer.world_size
+    k = ranks_per_node
     if on_gpu := (device := trainer.strategy.root_device).type == "cuda":
         torch.cuda.empty_cache()  # NCCL allocates outside of torch's cache
     is_full = on_gpu and torch.cuda.mem_get_info(device)[0] < CONNECTION_BYTES
@@ -201,7 +204,8 @@ def _seconds(trainer: Trainer, exchange: Callable[[Tensor, Tensor], object], siz
     # gloo sends messages only from the CPU.
     device = torch.device("cpu") if dist.get_backend() == "gloo" else trainer.strategy.root_device
     sent, received = torch.zeros(2, size, dtype=torch.float32, device=device)
-    watch, seconds = Stopwatch.of(device), math.inf
+    watch = Stopwatch.of(device)
+    seconds = math.inf
     with collective(), suppress(RuntimeError):
         exchange(sent, received)
         watch.start()

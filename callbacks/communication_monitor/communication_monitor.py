@@ -166,7 +166,8 @@ class CommunicationMonitor(Monitor):
         expect(
             is_time, "hang_seconds", "above 0", hang_seconds, "Use null to disable hang reports."
         )
-        self.distance_every_n_looks, self.save_table = distance_every_n_looks, save_table
+        self.distance_every_n_looks = distance_every_n_looks
+        self.save_table = save_table
         self.hang_seconds = hang_seconds
         self.schedule.has_cheap_look = self.schedule.is_cheap_look_free = True
         self.source: TrafficSource | None = None
@@ -180,10 +181,13 @@ class CommunicationMonitor(Monitor):
     def reset(self) -> None:
         """Clear all counts."""
         self.ranks: list[list[float]] = []  # by rank: bytes, messages, seconds blocked, seconds
-        self.num_looks, self.num_steps = 0, 0
-        self.distance, self.largest_distance = math.nan, math.nan
+        self.num_looks = 0
+        self.num_steps = 0
+        self.distance = math.nan
+        self.largest_distance = math.nan
         self._carried = [0.0] * 4
-        self._mark, self._clock = Traffic(), 0.0
+        self._mark = Traffic()
+        self._clock = 0.0
         self._stopped_at: float | None = None  # during a measurement
         self._steps_at_look = 0  # optimizer steps at the last look
         self._new_steps = 0  # batches with a step since then
@@ -201,7 +205,8 @@ class CommunicationMonitor(Monitor):
             self._waits = Waits(trainer, self._guard.attempt)
             payload = getattr(self.source, "payload", None)
             self._step_clock = StepClock(trainer, partial(self._read, waits=False), payload)
-        self._mark, self._clock = self._read(), time.perf_counter()
+        self._mark = self._read()
+        self._clock = time.perf_counter()
         self._last_step = trainer.global_step
         if not self._restored:
             self._steps_at_look = trainer.global_step
@@ -271,7 +276,8 @@ class CommunicationMonitor(Monitor):
         if self._step_clock and self._step_clock.payload:
             self._step_clock.payload.remove()
         waits, self._waits = self._waits, None
-        watch, self._watch, self._step_clock = self._watch, None, None
+        watch, self._watch = self._watch, None
+        self._step_clock = None
         if waits is not None:
             waits.remove()
         if watch is not None:
@@ -421,9 +427,11 @@ class CommunicationMonitor(Monitor):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore :meth:`state_dict`; what other ranks had sent since the last look is taken to be what rank 0 had."""
         super().load_state_dict(state_dict)
-        self.source, self._mark = None, Traffic()
+        self.source = None
+        self._mark = Traffic()
         self.ranks = [list(row) for row in state_dict["ranks"]]
-        self.num_looks, self.num_steps = state_dict["num_looks"], state_dict["num_steps"]
+        self.num_looks = state_dict["num_looks"]
+        self.num_steps = state_dict["num_steps"]
         self.distance = state_dict["distance"]
         self.largest_distance = state_dict["largest_distance"]
         # Bytes and messages only: both times before the interruption are left out, so that their ratio stays right.
@@ -443,9 +451,11 @@ class CommunicationMonitor(Monitor):
             for totals, parts in zip(self.ranks, gathered, strict=True)
         ]
         self.num_steps += steps
-        self._carried, self._steps_at_look = [0.0] * 4, trainer.global_step
+        self._carried = [0.0] * 4
+        self._steps_at_look = trainer.global_step
         # Both at once, or a rank would seem to wait for longer than there is time.
-        self._mark, self._clock = self._read(), self._now()
+        self._mark = self._read()
+        self._clock = self._now()
         if not steps:
             return {}
         work, seconds = work_of(gathered)
@@ -494,7 +504,8 @@ class CommunicationMonitor(Monitor):
         """Return bytes, messages, seconds blocked and seconds of this rank since the last look."""
         if self.source is None:
             return self._carried
-        new, seconds = self._read() - self._mark, self._now() - self._clock
+        new = self._read() - self._mark
+        seconds = self._now() - self._clock
         counts = (new.num_bytes, new.num_messages, new.seconds, seconds)
         return [old + count for old, count in zip(self._carried, counts, strict=True)]
 

@@ -69,7 +69,8 @@ def _chunks(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
     for piece in (piece for tensor in tensors for piece in tensor.reshape(-1).split(CHUNK)):
         if size + len(piece) > CHUNK:
             yield chunk
-            chunk, size = [], 0
+            chunk = []
+            size = 0
         chunk.append(piece)
         size += len(piece)
     yield chunk

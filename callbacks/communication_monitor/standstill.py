@@ -47,16 +47,24 @@ class StandstillWatch(Thread):
         interval: Callable[[], int],
     ) -> None:
         super().__init__(name="lightning_sgd.standstill", daemon=True)
-        self.rank, self.hosts, self.store, self.seconds = rank, hosts, store, seconds
-        self.progress, self.place, self.interval = progress, place, interval
+        self.rank = rank
+        self.hosts = hosts
+        self.store = store
+        self.seconds = seconds
+        self.progress = progress
+        self.place = place
+        self.interval = interval
         self._ended = Event()
 
     def run(self) -> None:
         """Look at the progress from time to time."""
-        seen, since, told = self.progress(), time.monotonic(), -1
+        seen = self.progress()
+        since = time.monotonic()
+        told = -1
         while not self._ended.wait(self.seconds / 10):
             if seen != (now := self.progress()):
-                seen, since = now, time.monotonic()
+                seen = now
+                since = time.monotonic()
             elif time.monotonic() - since > self.seconds and told != (number := self.interval()):
                 told = number
                 found = self._compare_places(number)
@@ -110,7 +118,8 @@ def watch_progress(
         interval: Return a number that is equal on all ranks, and grows.
     """
     loop = trainer.fit_loop.epoch_loop
-    batches, validated = loop.batch_progress.total, loop.val_loop.batch_progress.total
+    batches = loop.batch_progress.total
+    validated = loop.val_loop.batch_progress.total
 
     def place() -> str:
         where = f"{'validation after' if trainer.validating else 'in'} batch {batches.ready}"

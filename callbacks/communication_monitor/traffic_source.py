@@ -63,7 +63,8 @@ class ReducedGradients:
     description = "bytes of gradients and buffers, but not messages, which DDP does not report"
 
     def __init__(self, wrapper: DistributedDataParallel, num_ranks: int) -> None:
-        self.wrapper, self.num_ranks = wrapper, num_ranks
+        self.wrapper = wrapper
+        self.num_ranks = num_ranks
         self.num_bytes = 0.0
         self.payload = Payload(wrapper.module, broadcasts=wrapper.broadcast_buffers)
         self._compressed = _num_compressed(_comm_hook(wrapper)[1])
@@ -121,7 +122,8 @@ class FixedTraffic:
     """Report zero or NaN, always."""
 
     def __init__(self, value: float, description: str) -> None:
-        self.value, self.description = value, description
+        self.value = value
+        self.description = description
 
     def read(self) -> Traffic:
         """Return the same every time."""

@@ -107,7 +107,8 @@ class Waits:
         def begin(*_: Any) -> None:
             self._start("buffers or parameters")
 
-        begin, end = _uncompiled(begin), _uncompiled(self._stop)
+        begin = _uncompiled(begin)
+        end = _uncompiled(self._stop)
         for module in () if model is None else model.modules():
             kinds = {kind.__name__ for kind in type(module).__mro__}
             inside: Any = module.module if kinds & WRAPPERS else module

@@ -116,9 +116,12 @@ class LossCapture:
 
     def __init__(self, trainer: Trainer, module: LightningModule) -> None:
         self.visits: dict[int, Visits] = {}
-        self.problem, self.left_out, self.assumed_order = "", "", False
+        self.problem = ""
+        self.left_out = ""
+        self.assumed_order = False
         self.corrections: dict[int, dict[int | None, float]] = {}
-        self._trainer, self.listener = trainer, LossListener(module, None)
+        self._trainer = trainer
+        self.listener = LossListener(module, None)
         self._has_own_means = False
         self._has_warned_of_term = False
         self._transfer = BatchTransfer("HardSampleMonitor") if has_transfer_hooks(trainer) else None
@@ -150,7 +153,8 @@ class LossCapture:
 
     def end_batch(self) -> None:
         """Keep the losses of the batch."""
-        indices, found = self._indices(), self._found
+        indices = self._indices()
+        found = self._found
         self._current = self._found = None
         if indices is None or found is None or found.scores is None:
             return
@@ -223,10 +227,8 @@ class LossCapture:
             self._has_own_means = True
             warn_at_user_line(_OWN_MEANS)
         if found.error is not None:
-            found.scores, self.problem = (
-                None,
-                f"of an internal error, {found.error!r:.300}; please report this",
-            )
+            found.scores = None
+            self.problem = f"of an internal error, {found.error!r:.300}; please report this"
         elif found.problem and (found.scores is None or found.fraction > _MAX_LEFT_OUT):
             found.scores = None
             self.problem = f"its loss {found.problem.explanation}"

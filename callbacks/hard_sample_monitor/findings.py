@@ -24,7 +24,8 @@ MIN_VISITS = 3
 
 def failed_samples(trainer: Trainer, table: SampleTable) -> tuple[list[int], bool]:
     """Return the samples whose loss was not finite, and whether their data show why, as batch norm spreads NaN."""
-    suspects, corrupt = table.suspects(), []
+    suspects = table.suspects()
+    corrupt = []
     loader: Any = trainer.train_dataloader
     run = Run.of(trainer)
     with run.reporting("Samples cannot be checked for NaN"), loading(trainer):

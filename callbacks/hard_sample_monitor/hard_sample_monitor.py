@@ -284,7 +284,8 @@ class HardSampleMonitor(Monitor):
 
     def reset(self) -> None:
         """Clear the scores."""
-        self._table, self._loss_history = SampleTable.empty(0), {}
+        self._table = SampleTable.empty(0)
+        self._loss_history = {}
 
     def state_dict(self) -> dict[str, Any]:
         """Return the scores as of the last exchange."""
@@ -311,7 +312,8 @@ class HardSampleMonitor(Monitor):
 
     def _check_data(self, trainer: Trainer) -> None:
         """Agree on an obstacle, or fit the table to the data set. Called on all ranks."""
-        obstacle, loader = capture_obstacle(trainer), trainer.train_dataloader
+        obstacle = capture_obstacle(trainer)
+        loader = trainer.train_dataloader
         size = -1 if obstacle else len(loader.dataset)  # type: ignore[union-attr]  # a DataLoader
         if any(other != [size] for other in gather_numbers(trainer, [size])):
             obstacle = (
@@ -332,9 +334,12 @@ class HardSampleMonitor(Monitor):
         """Enter the losses of all ranks into the table. Called on all ranks."""
         if self._capture is None or self._unsupported is not None:
             return
-        capture, was_consistent = self._capture, not self._table.has_changing_classes
-        visits, corrections = capture.visits, capture.corrections
-        capture.visits, capture.corrections = {}, {}
+        capture = self._capture
+        was_consistent = not self._table.has_changing_classes
+        visits = capture.visits
+        corrections = capture.corrections
+        capture.visits = {}
+        capture.corrections = {}
         num = self._table.update(exchange(trainer, visits, corrections), trainer.world_size)
         self._loss_history = deepcopy(capture.listener.checks.history)
         if num and trainer.is_global_zero:

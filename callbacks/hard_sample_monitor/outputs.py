@@ -35,8 +35,11 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
     from numpy.typing import NDArray
 
-STEM, NUM_SHOWN, NUM_COLUMNS = "hard_samples", 32, 8
-MAX_TEXT, ROWS_PER_WRITE = 400, 10_000
+STEM = "hard_samples"
+NUM_SHOWN = 32
+NUM_COLUMNS = 8
+MAX_TEXT = 400
+ROWS_PER_WRITE = 10_000
 # Inches for each sample in the figure.
 CELL_WIDTH = 1.3
 CELL_HEIGHT = 1.9
@@ -59,7 +62,8 @@ class Sample:
 
 def publish(trainer: Trainer, table: SampleTable, save_figure: bool, suffix: str = "") -> str:
     """Write the files on rank 0, and return the sentences that say where; to be called on all ranks."""
-    folder, said = log_folder(trainer), ""
+    folder = log_folder(trainer)
+    said = ""
     stem = STEM + suffix
     samples: list[Sample] = []
     if trainer.is_global_zero:
@@ -165,7 +169,8 @@ def _hardest(
             names = (
                 _name(int(x[index]), origins.classes) for x in (table.labels, table.predictions)
             )
-            item, score = loader.dataset[index], float(table.sums[index] / table.counts[index])
+            item = loader.dataset[index]
+            score = float(table.sums[index] / table.counts[index])
             shown = _text(item, tokenizer), _image(item), int(origins.indices[index])
             samples.append(Sample(index, score, next(names), next(names), *shown))
     return samples

@@ -132,7 +132,8 @@ class SampleTable:
         Returns:
             The number of earlier visits that had to be discarded.
         """
-        rows, num_discarded = records.numpy(), 0
+        rows = records.numpy()
+        num_discarded = 0
         corrections = rows[rows[:, 1] == _CORRECTION]
         for number, term in np.unique(corrections[:, [0, 3]], axis=0):
             self._enter(rows[rows[:, 0] < number])
@@ -176,11 +177,13 @@ class SampleTable:
         np.add.at(self.sums.numpy(), indices, losses[is_finite])
         np.add.at(self.counts.numpy(), indices, np.int32(1))
         order = indices.argsort(kind="stable")
-        grouped, now = indices[order], labels[order]
+        grouped = indices[order]
+        now = labels[order]
         is_repeat = np.diff(grouped, prepend=-1) == 0
         before = np.where(is_repeat, np.roll(now, 1), self.labels.numpy()[grouped])
         self.num_relabeled += int(((before != now) & (before >= 0) & (now >= 0)).sum())
-        self.labels.numpy()[indices], self.predictions.numpy()[indices] = labels, predictions
+        self.labels.numpy()[indices] = labels
+        self.predictions.numpy()[indices] = predictions
 
     def _enter_relative(
         self,

@@ -160,9 +160,13 @@ class InputSpanMonitor(Monitor):
             max_inputs is None or max_inputs >= 1, "max_inputs", "at least 1", max_inputs, remedy
         )
         super().__init__(every_n_steps, every_n_epochs, max_overhead)
-        self.max_batches, self.tol, self.max_inputs = max_batches, tol, max_inputs
-        self.include, self.exclude = include, exclude
-        self.loss_fn, self.log_layers = loss_fn, log_layers
+        self.max_batches = max_batches
+        self.tol = tol
+        self.max_inputs = max_inputs
+        self.include = include
+        self.exclude = exclude
+        self.loss_fn = loss_fn
+        self.log_layers = log_layers
         self.max_cost = max_cost
         self._candidates: list[Layer] = []  # frozen ones included
         self.layers: list[Layer] = []
@@ -171,7 +175,8 @@ class InputSpanMonitor(Monitor):
     def reset(self) -> None:
         """Clear the first and the last measurement."""
         self.looks: list[Look] = []
-        self._num_batches, self._warned = self.max_batches, False
+        self._num_batches = self.max_batches
+        self._warned = False
 
     def identity(self) -> dict[str, Any]:
         """Return the selection of layers, the samples and the interval."""
@@ -317,7 +322,8 @@ class InputSpanMonitor(Monitor):
 
     def _plan(self, trainer: Trainer, pl_module: LightningModule, batch: Any) -> SpanPlan:
         """Choose layers and samples from one forward pass; a collective with the same result on all ranks."""
-        layers, begin = self._trainable(), time.perf_counter()
+        layers = self._trainable()
+        begin = time.perf_counter()
         with random_states_kept(training_devices(trainer)):
             rows, operations = count_rows(
                 pl_module, partial(compute_loss, trainer, pl_module, batch, self.loss_fn)
@@ -367,7 +373,8 @@ class InputSpanMonitor(Monitor):
 
 
 def _describe_skipped(plan: SpanPlan, num_layers: int) -> str:
-    num_skipped, reasons = num_layers - len(plan.fractions), []
+    num_skipped = num_layers - len(plan.fractions)
+    reasons = []
     if plan.undersampled:
         reasons.append(
             f"{len(plan.undersampled)} with fewer samples than inputs (raise `max_batches` and `max_cost`)"

@@ -21,7 +21,8 @@ def check_selectable(batch: Any, num_rows: int) -> None:
         ValueError: If sequences are packed, or a custom batch object has rows that are not samples.
     """
     is_packed = num_rows > 1 and packed_lengths(batch) is not None
-    expected, remedy = "one that pads, for `selection`", "Pad the sequences, or remove `selection`."
+    expected = "one that pads, for `selection`"
+    remedy = "Pad the sequences, or remove `selection`."
     expect(not is_packed, "collate_fn", expected, Words("packed sequences"), remedy)
     for place, tensor in tensors_in(batch).items():
         owner = value_at(batch, place[:-1])

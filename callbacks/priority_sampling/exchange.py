@@ -53,7 +53,8 @@ def exchange(batches: Sequence[ScoredBatch], num_ranks: int) -> None:
             ]
         gathered = iter(gather(torch.cat(parts), num_ranks).split([len(part) for part in parts], 1))
         for batch in batches:
-            batch.scores, batch.token_losses = next(gathered).flatten(), next(gathered).flatten()
+            batch.scores = next(gathered).flatten()
+            batch.token_losses = next(gathered).flatten()
     given = [each for batch in batches for each in (batch.scores, batch.token_losses, batch.labels)]
     copies = iter(to_host([each for each in given if each is not None]))
     for batch in batches:

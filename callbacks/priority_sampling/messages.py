@@ -20,7 +20,9 @@ def describe_start(
     trainer: Trainer, sampler: PrioritySampler, settings: Mapping[str, Any]
 ) -> MessageLike:
     """Return the start message, given the arguments of the callback."""
-    score, selection, beta_end = settings["score"], settings["selection"], settings["beta_end"]
+    score = settings["score"]
+    selection = settings["selection"]
+    beta_end = settings["beta_end"]
     score = score if isinstance(score, str) else score.__name__
     size = sampler.batch_size * sampler.num_replicas
     if selection is not None:
@@ -45,7 +47,8 @@ def describe_start(
 
 def warn_of_run_length(trainer: Trainer, settings: Mapping[str, Any]) -> None:
     """Warn if the run ends during warm-up, or has no end for a schedule to reach."""
-    epochs, warmup = num_training_epochs(trainer), settings["warmup_epochs"]
+    epochs = num_training_epochs(trainer)
+    warmup = settings["warmup_epochs"]
     trial = getattr(trainer, "fast_dev_run", False) or settings["selection"] is not None
     if not trial and 0 < epochs <= warmup:
         warn_no_effect(

@@ -180,13 +180,17 @@ class PrioritySampling(Reporter, TrainerCallback):
         save_figure: bool = True,
         draw_every_n_batches: int = 1,
     ) -> None:
-        self.score, self.weight_norm, self.selection = score, weight_norm, selection
-        self.beta_end, self.pressure_end = beta_end, pressure_end
+        self.score = score
+        self.weight_norm = weight_norm
+        self.selection = selection
+        self.beta_end = beta_end
+        self.pressure_end = pressure_end
         given = {"beta": beta, "uniform_mix": uniform_mix}
         self._automatic = [name for name, value in given.items() if value is None]
         self.refresh_every_n_epochs = refresh_every_n_epochs
         self.irreducible_losses = irreducible_losses
-        self.seed, self.save_figure = seed, save_figure
+        self.seed = seed
+        self.save_figure = save_figure
         # Not in the state key, so that a run keeps its scores when it is resumed with another value.
         self.draw_every_n_batches = draw_every_n_batches
         # The order is part of the state key, which checkpoints know.
@@ -218,7 +222,8 @@ class PrioritySampling(Reporter, TrainerCallback):
         self._patches = Patches()
         self._restored: dict[str, Any] | None = None
         self._preprocessing: set[str] = set()  # hooks that a refresh must call too
-        self._is_passive, self._warned = False, False
+        self._is_passive = False
+        self._warned = False
         self._is_data_checked = True  # stays so with the user's own sampler
         self._told_at = -1  # optimizer steps when the values of an epoch were logged
         self._result_store = ResultStore()
@@ -247,7 +252,10 @@ class PrioritySampling(Reporter, TrainerCallback):
         expect_supported(trainer, self)
         if stage != "fit":
             return
-        self.run, self._restored, self._warned, self._told_at = None, None, False, -1
+        self.run = None
+        self._restored = None
+        self._warned = False
+        self._told_at = -1
         self._choose({})
         callbacks: list[Callback] = trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
         self._is_passive = self is not next(c for c in callbacks if isinstance(c, PrioritySampling))
@@ -299,7 +307,8 @@ class PrioritySampling(Reporter, TrainerCallback):
             return
         expect_equal_sizes(trainer, self._running.sampler.num_in_dataset)
         self._check_data(trainer)
-        settings, sampler = self._everything(), self._running.sampler
+        settings = self._everything()
+        sampler = self._running.sampler
         warn_of_run_length(trainer, settings)
         self._announce_start(trainer, describe_start(trainer, sampler, settings))
 
@@ -469,7 +478,8 @@ class PrioritySampling(Reporter, TrainerCallback):
         """Compare a new loader's data with those that were scored. Called on all ranks."""
         if self._is_data_checked:
             return
-        self._is_data_checked, run = True, self._running
+        run = self._running
+        self._is_data_checked = True
         expect_equal_sizes(trainer, run.sampler.num_in_dataset)
         before = run.fingerprint
         run.fingerprint = fingerprint_of(trainer.train_dataloader, trainer.strategy.root_device)
@@ -502,7 +512,8 @@ class PrioritySampling(Reporter, TrainerCallback):
         def make(dataset: Any, batch_size: int, drop_last: bool) -> PrioritySampler:
             nonlocal has_made_sampler
             has_made_sampler = True
-            run, self._is_data_checked = self.run, False
+            run = self.run
+            self._is_data_checked = False
             if run is not None and run.sampler.num_in_dataset == len(dataset):
                 run.resize(batch_size, drop_last)
                 return run.sampler

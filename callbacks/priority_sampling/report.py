@@ -53,7 +53,8 @@ def draw_priorities(history: PriorityHistory, probabilities: Tensor) -> Figure:
 
     figure = Figure(figsize=(8.0, 3.2), layout="constrained")
     left, right = figure.subplots(1, 2)
-    steps, bands = history.steps, list(zip(*history.quantiles, strict=True))
+    steps = history.steps
+    bands = list(zip(*history.quantiles, strict=True))
     for low, high, alpha in ((0, 6, 0.15), (1, 5, 0.25), (2, 4, 0.4)):
         label = f"{LEVELS[low]:.0%} to {LEVELS[high]:.0%}"
         left.fill_between(steps, bands[low], bands[high], color="#0072B2", alpha=alpha, label=label)
@@ -100,7 +101,8 @@ def hardest_classes(scores: Tensor, classes: Tensor, num: int) -> list[tuple[int
     known = (classes >= 0) & (scores > UNKNOWN)
     if not bool(known.any()):
         return []
-    labels, found = classes[known].long(), scores[known].double()
+    labels = classes[known].long()
+    found = scores[known].double()
     counts = torch.bincount(labels)
     means = torch.bincount(labels, found) / counts.clamp(min=1)
     top = means.where(counts > 0, -1.0).topk(min(num, int((counts > 0).sum())))

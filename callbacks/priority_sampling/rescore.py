@@ -23,7 +23,8 @@ from lightning_sgd.sampling.priority_loader import check_rows
 
 def refreshed_scores(trainer: Trainer, module: LightningModule, run: PriorityRun) -> Tensor:
     """Measure the score of every sample with the current weights; each rank measures a part."""
-    num, size = run.sampler.num_in_dataset, run.sampler.batch_size
+    num = run.sampler.num_in_dataset
+    size = run.sampler.batch_size
     num_each = -(-num // run.sampler.num_replicas)
     first = run.sampler.rank * num_each
     own = torch.arange(first, first + num_each).clamp(max=num - 1)

@@ -73,8 +73,11 @@ class PriorityRun:
         irreducible: Tensor | None,
         seed: int,
     ) -> None:
-        self.sampler, self.module, self.score = sampler, module, score
-        self.selection, self.irreducible = selection, irreducible
+        self.sampler = sampler
+        self.module = module
+        self.score = score
+        self.selection = selection
+        self.irreducible = irreducible
         if selection is not None:
             selection.prepare(sampler.batch_size)
         if obstacle := capture_obstacle():
@@ -135,8 +138,12 @@ class PriorityRun:
             progress: Fraction of the run that is done.
             rows: The samples of the rows; by default one row each, in order.
         """
-        draw, sampler = self.sampler.take(), self.sampler
-        self._draw, self._scores, self._token_losses, self._labels = draw, None, None, None
+        draw = self.sampler.take()
+        sampler = self.sampler
+        self._draw = draw
+        self._scores = None
+        self._token_losses = None
+        self._labels = None
         self._gradients = None
         num_drawn = draw.indices.numel() // sampler.num_replicas
         self._rows = self.transfer.take() or (rows or BatchRows(0)).for_draw(num_drawn)
@@ -175,7 +182,8 @@ class PriorityRun:
                 for name, layer in batch_norms(self.module).items()
                 if not (is_frozen(layer) or statistics.has_updated(layer.running_mean))
             ]
-        self._scores, self._gradients = self._scores_or_raise(found, num_rows), found.gradients
+        self._scores = self._scores_or_raise(found, num_rows)
+        self._gradients = found.gradients
         return output
 
     def unscored_step(self, original: Callable[..., Any], batch: Any, *others: Any) -> Any:
@@ -199,7 +207,8 @@ class PriorityRun:
             wants_values: Whether anybody is going to log what is returned; the same on all ranks.
             ends_epoch: Whether this is the last batch of the epoch, which a limit may have shortened.
         """
-        draw, rows = self._draw, self._rows
+        draw = self._draw
+        rows = self._rows
         if draw is None or self._scores is None:
             raise RuntimeError(
                 "Expected the strategy to call `training_step`, got one that bypasses it. Use another strategy."
@@ -246,11 +255,13 @@ class PriorityRun:
     def apply_scores(self) -> None:
         """Enter all scores that were kept into the sampler, in the order of their batches. Called on all ranks."""
         self.exchange_scores()
-        sampler, unapplied, self._unapplied = self.sampler, self._unapplied, []
+        sampler = self.sampler
+        unapplied, self._unapplied = self._unapplied, []
         if not unapplied:
             return
         draw, scores = unapplied[-1]
-        last_scores, num_before = scores, sampler.num_not_finite
+        last_scores = scores
+        num_before = sampler.num_not_finite
         if len(unapplied) > 1:
             # As one batch, for one pass over the tree. Only the last of an epoch is padded, and it ends its group.
             indices = torch.cat([each.indices for each, _ in unapplied])
@@ -268,8 +279,10 @@ class PriorityRun:
 
     def _weights_of(self, draw: Draw, beta: float, norm: WeightNorm) -> Tensor | None:
         """Return the weights of a draw; compute those of its group with them, unless β is being annealed."""
-        sampler, ahead = self.sampler, self._weights_ahead
-        is_constant, self._weighting = self._weighting == (beta, norm), (beta, norm)
+        sampler = self.sampler
+        ahead = self._weights_ahead
+        is_constant = self._weighting == (beta, norm)
+        self._weighting = (beta, norm)
         if not (is_constant and ahead and ahead[0][0] is draw):
             draws = [draw, *sampler.pending] if is_constant and sampler.is_within_group else [draw]
             ahead.clear()
@@ -312,7 +325,8 @@ class PriorityRun:
     def resize(self, batch_size: int, drop_last: bool) -> None:
         """Draw batches of another size from the next epoch on, as a data loader that was reloaded says."""
         sampler = self.sampler
-        sampler.batch_size, sampler.drop_last = batch_size, drop_last
+        sampler.batch_size = batch_size
+        sampler.drop_last = drop_last
         sampler.num_candidates = batch_size
         if self.selection is not None:
             learned = self.selection.state_dict()
@@ -325,7 +339,8 @@ class PriorityRun:
         self.sampler.table.forget()
         self.classes.fill(-1)
         self.token_losses = None
-        self.unexchanged, self._unapplied = [], []
+        self.unexchanged = []
+        self._unapplied = []
 
     def refresh(self, scores: Tensor) -> None:
         """Enter new scores of all samples."""
@@ -447,29 +462,33 @@ class PriorityRun:
         assert self.selection is not None
         assert self._draw is not None
         check_selectable(batch, num_rows)
-        part, num, weights, looked_at = batch, num_rows, self._own_weights(), None
+        part = batch
+        num = num_rows
+        weights = self._own_weights()
+        looked_at = None
         if self._selects:
             precision = self.module.trainer.precision_plugin
             with side_effect_free_eval(self.module), precision.train_step_context():
                 looked_at = self.measured(trial, batch, self._rows)
             scores, losses = self._read(looked_at, self._token_losses)
             if self.sampler.num_replicas == 1:  # a collective needs them on the device
-                looked_at, self._token_losses = scores, losses
+                looked_at = scores
+                self._token_losses = losses
             scores = finite(self._reduced(scores, self._of_rows(self._draw.indices)))
             rows, weights = self.selection.choose(scores, self._of_rows(self._numbers))
-            part, num = take_candidates(batch, rows, num_rows, self.is_ragged), len(rows)
+            part = take_candidates(batch, rows, num_rows, self.is_ragged)
+            num = len(rows)
         elif num_rows > self.sampler.batch_size:  # candidates, but it was switched off meanwhile
             num = self.sampler.batch_size
-            part, weights = (
-                take_candidates(batch, torch.arange(num), num_rows, self.is_ragged),
-                None,
-            )
+            part = take_candidates(batch, torch.arange(num), num_rows, self.is_ragged)
+            weights = None
         of_part = self._rows if part is batch else BatchRows(num)
         scored, output = self.listener.run(step, part, of_part, weights)
         found = self._scores_or_raise(scored, num)
         if looked_at is None:
             looked_at = torch.full((num_rows,), UNKNOWN, device=found.device)
-            looked_at[:num], self._gradients = found, scored.gradients
+            looked_at[:num] = found
+            self._gradients = scored.gradients
         self._scores = looked_at
         self.num_rows += num_rows
         self.num_trained += num
@@ -513,7 +532,8 @@ class PriorityRun:
 
     def _note_corrections(self, found: StepScores) -> None:
         """Give new scores the unit of the earlier ones, until all ranks rescale the table after the epoch."""
-        history, corrections = self.listener.checks.history, dict(found.corrections)
+        history = self.listener.checks.history
+        corrections = dict(found.corrections)
         if self.score != "rho" and math.isfinite(corrections.get(None, math.nan)):
             history["unit"] = history.get("unit", 1.0) * corrections.pop(None)
         if "unit" in history and found.scores is not None:

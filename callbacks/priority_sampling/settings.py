@@ -98,7 +98,8 @@ def warn_of_settings(given: Mapping[str, Any], stated: Mapping[str, float]) -> N
         given: All arguments, with the choices for omitted ones.
         stated: β and λ, with ``STORED_DEFAULTS`` in place of omitted ones.
     """
-    mix, beta = given["uniform_mix"], max(given["beta"], given["beta_end"] or 0.0)
+    mix = given["uniform_mix"]
+    beta = max(given["beta"], given["beta_end"] or 0.0)
     if given["selection"] is not None:
         idle = [name for name, default in _WITHOUT_SELECTION.items() if given[name] != default]
         idle += [name for name, default in STORED_DEFAULTS.items() if stated[name] != default]

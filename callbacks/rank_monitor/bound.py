@@ -159,11 +159,14 @@ class BoundTracker:
         return shares
 
     def _close(self, index: int) -> None:
-        owner, begin, uses = self.owners[index], self.begin[index], self.uses[index]
+        owner = self.owners[index]
+        begin = self.begin[index]
+        uses = self.uses[index]
         if owner is None or begin is None or uses is None:
             return
         if not owner[2].requires_grad:  # the bound assumes weight decay at every step
-            self.windows[index], self.uses[index] = [], None
+            self.windows[index] = []
+            self.uses[index] = None
             return
         transfer = self.transfers.get(owner[:2])
         if transfer is not None:

@@ -162,7 +162,9 @@ class RankHistory:
         if again and not full:
             return True
         keep = len(self.times) - again
-        self.times[keep:], self.tables[keep:], self.full[keep:] = [step], [table], [full]
+        self.times[keep:] = [step]
+        self.tables[keep:] = [table]
+        self.full[keep:] = [full]
         return again
 
     def widen(self, num_matrices: int) -> None:
@@ -239,5 +241,6 @@ class RankHistory:
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore :meth:`state_dict`."""
-        self.times, self.tables = list(state_dict["times"]), list(state_dict["history"])
+        self.times = list(state_dict["times"])
+        self.tables = list(state_dict["history"])
         self.full = list(state_dict["full"])

@@ -226,7 +226,9 @@ class RankMonitor(Monitor):
         self.schedule.has_cheap_look = cheap != wanted
         if not log_bound:  # the bound needs the current norm of every matrix
             self.schedule.sizes = SIZES
-        self.include, self.exclude, self.min_side = include, exclude, min_side
+        self.include = include
+        self.exclude = exclude
+        self.min_side = min_side
         self.log_layers = log_layers
         self.log_bound = log_bound
         self.bound_eps = bound_eps
@@ -248,7 +250,9 @@ class RankMonitor(Monitor):
         """Clear history and bound."""
         self.history.clear()
         self._feature_monitor.tracker.load_state_dict({})
-        self._bound_state, self._names, self._rotation = None, [], Rotation()
+        self._bound_state = None
+        self._names = []
+        self._rotation = Rotation()
 
     def identity(self) -> dict[str, Any]:
         """Return the measures, the selection of matrices, and the interval."""
@@ -654,7 +658,8 @@ class RankMonitor(Monitor):
         """Restore :meth:`results`."""
         super().load_results(results)
         self._max_ranks = results["max_ranks"]
-        names, nowhere = results["state"]["names"], nn.Module()
+        names = results["state"]["names"]
+        nowhere = nn.Module()
         # A figure needs no more than names and shapes; the next fit finds the weights.
         self.matrices = [
             WeightMatrix(name, (rows, columns), nowhere, "")

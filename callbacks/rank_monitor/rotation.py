@@ -22,7 +22,8 @@ class Rotation:
     """
 
     def __init__(self, cursor: int = 0, unchanged: Sequence[int] = ()) -> None:
-        self.cursor, self.unchanged = cursor, set(unchanged)
+        self.cursor = cursor
+        self.unchanged = set(unchanged)
 
     def take(self, matrices: Sequence[WeightMatrix], fraction: float = 1.0) -> list[int]:
         """Return the indices of the next matrices: about ``fraction`` of the work, and at least one."""

@@ -113,6 +113,8 @@ def _follows(first: Tensor, now: Tensor, weight: Tensor) -> bool:
     """Tell whether a tensor resembles a weight and has moved toward it, without being a mere copy."""
     if not first.shape == now.shape == weight.shape or now.equal(weight):
         return False
-    first, now, weight = first.double(), now.double(), weight.double()
+    first = first.double()
+    now = now.double()
+    weight = weight.double()
     pairs = (now, weight), (now - first, weight - first)
     return all(normalize(a, dim=0) @ normalize(b, dim=0) > MIN_COSINE for a, b in pairs)

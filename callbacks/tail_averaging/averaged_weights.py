@@ -26,7 +26,8 @@ class AveragedWeights:
     """The average of some tensors of a module."""
 
     def __init__(self, kind: AverageKind, decay: float) -> None:
-        self.kind, self.decay = kind, decay
+        self.kind = kind
+        self.decay = decay
         self.has_diverged = False  # whether ranks have averages of their own
         self.reset()
 
@@ -87,7 +88,9 @@ class AveragedWeights:
         else:
             for part in self._average.parts:
                 part.carry_over(before, after)
-        self._selected, self._tensors, self._names = selected, after, [names[x] for x in after]
+        self._selected = selected
+        self._tensors = after
+        self._names = [names[x] for x in after]
         return set(before) != set(after)
 
     def update(self) -> None:
@@ -97,7 +100,8 @@ class AveragedWeights:
 
     def attach(self, module: nn.Module) -> None:
         """Continue the average with the module's current tensors, on their device."""
-        state, named = self.state_dict(), named_tensors(module)
+        state = self.state_dict()
+        named = named_tensors(module)
         self.reset()
         self._names = [list(names) for names in state["names"]]
         self._tensors = [named[names[0]] for names in self._names]
@@ -133,7 +137,8 @@ class AveragedWeights:
     def prune(self, module: nn.Module) -> None:
         """Zero the entries that the module's pruning masks remove, so that they stay zero without the masks."""
         self.follow_names(module)
-        state, named = self.state_dict(), named_tensors(module)
+        state = self.state_dict()
+        named = named_tensors(module)
         for index, tied in enumerate(state["names"]):
             for mask in (named[key] for key in map(mask_name, tied) if key in named):
                 for value in (part["values"][index] for part in state["parts"]):
@@ -142,7 +147,8 @@ class AveragedWeights:
     def take_over(self, module: nn.Module) -> None:
         """Replace the average by the module's values, and drop the tensors that the module no longer has."""
         self.follow_names(module)
-        state, named = self.state_dict(), named_tensors(module)
+        state = self.state_dict()
+        named = named_tensors(module)
         names = [kept for tied in state["names"] if (kept := [x for x in tied if x in named])]
         self.reset()
         values = [copy_to_host(named[x[0]], accumulation_dtype(named[x[0]].dtype)) for x in names]

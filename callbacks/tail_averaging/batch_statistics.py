@@ -56,11 +56,9 @@ class AverageStatistics:
     def attach(self, trainer: Trainer, policy: BatchNormPolicy, num_batches: int) -> None:
         """Begin a run; statistics are averaged instead of recalibrated if it cannot provide extra batches."""
         module = trainer.lightning_module
-        self._norms, self._num_batches, self._obstacle = (
-            list(batch_norms(module)),
-            num_batches,
-            None,
-        )
+        self._norms = list(batch_norms(module))
+        self._num_batches = num_batches
+        self._obstacle = None
         if policy == "recalibrate" and self._norms:
             # Each forward pass would be a collective.
             has_shards = any(map(is_sharded, named_tensors(module).values()))
@@ -130,6 +128,7 @@ class AverageStatistics:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore :meth:`state_dict`."""
-        self.values, self.num_updates = dict(state["statistics"]), state["statistics_of"]
+        self.values = dict(state["statistics"])
+        self.num_updates = state["statistics_of"]
         self._frozen = list(state.get("frozen_norms", ()))
         self._preprocessing = set(state.get("preprocessing", ()))

@@ -46,7 +46,8 @@ class SwappedTensors:
     @torch.no_grad()
     def swap_in(self, module: nn.Module, values: Mapping[str, Tensor]) -> None:
         """Replace the contents of the module's tensors of these names."""
-        self._module, tensors = module, named_tensors(module)
+        self._module = module
+        tensors = named_tensors(module)
         self.rebind(tensors)
         for name, value in values.items():
             tensor = tensors[name]
@@ -62,8 +63,11 @@ class SwappedTensors:
 
     def release(self) -> dict[str, Tensor]:
         """Leave the replaced contents for good, and return :attr:`own` on the CPU."""
-        own, copies = self._own, {x: copy_to_host(x) for x in set(self._own.values())}
-        self._own, self._copies, self._module = {}, {}, None
+        own = self._own
+        copies = {x: copy_to_host(x) for x in set(self._own.values())}
+        self._own = {}
+        self._copies = {}
+        self._module = None
         return {name: copies[x] for name, x in own.items()}
 
     @torch.no_grad()
@@ -73,7 +77,9 @@ class SwappedTensors:
             free_gathered_weights(self._module)  # the next forward pass would reuse them
         for tensor, own in self._copies.items():
             copy_into(tensor, own)
-        self._own, self._copies, self._module = {}, {}, None
+        self._own = {}
+        self._copies = {}
+        self._module = None
 
 
 class Hold(Enum):
@@ -99,8 +105,10 @@ class ModuleWeights:
     """
 
     def __init__(self, average: AveragedWeights, statistics: AverageStatistics) -> None:
-        self._average, self._statistics = average, statistics
-        self.swapped, self.hold = SwappedTensors(), Hold.NONE
+        self._average = average
+        self._statistics = statistics
+        self.swapped = SwappedTensors()
+        self.hold = Hold.NONE
         self._before_fit: tuple[int, dict[str, Tensor]] | None = None
         self.reset()
 
@@ -179,9 +187,11 @@ class ModuleWeights:
     def in_place(self, module: LightningModule) -> Iterator[None]:
         """Hold this rank's average in the module during a block."""
         self._average.follow_names(module)
-        tensors, values = named_tensors(module), self._values
+        tensors = named_tensors(module)
+        values = self._values
         missing = [name for name in values if name not in tensors]
-        got, remedy = Words(f"one without {missing[:3]}"), "Pass the whole LightningModule."
+        got = Words(f"one without {missing[:3]}")
+        remedy = "Pass the whole LightningModule."
         expect(not missing, "pl_module", "the trained module", got, remedy)
         if self.swapped.own:  # already in place, by an outer block or an evaluation
             yield
@@ -254,7 +264,8 @@ class ModuleWeights:
         if not (is_due and self._average.is_of(module)) or self.have_changed(module):
             return False
         # On the CPU, because the device may have run out of memory.
-        named, values = named_tensors(module), self._values
+        named = named_tensors(module)
+        values = self._values
         copies = {x: copy_to_host(x) for x in {named[name] for name in values}}
         self.last_iterate = {name: copies[named[name]] for name in values}
         load_weights(module, values)

@@ -65,7 +65,9 @@ from lightning_sgd.functional.optim.averaging import AverageKind
 
 Entry: TypeAlias = Literal["validate", "test", "predict"]
 
-START, DECAY, NUM_BATCHES = 0.5, 0.999, 100
+START = 0.5
+DECAY = 0.999
+NUM_BATCHES = 100
 
 _RESTARTS = "TailAveraging: the module's weights have changed, so the average restarts."
 
@@ -164,9 +166,12 @@ class TailAveraging(Reporter, TrainerCallback):
             )
         if batch_norm != "recalibrate" and num_batches != NUM_BATCHES:
             warn_no_effect(f"`num_batches` has no effect with batch_norm='{batch_norm}'.")
-        self.start, self.every_n_steps = start, every_n_steps
+        self.start = start
+        self.every_n_steps = every_n_steps
         self.kind: AverageKind = kind
-        self.decay, self.batch_norm, self.num_batches = decay, batch_norm, num_batches
+        self.decay = decay
+        self.batch_norm = batch_norm
+        self.num_batches = num_batches
         self.use_for = entries
         self.keep_average = keep_average
         self._keeps = False  # whether it applies, which `setup` decides
@@ -174,9 +179,11 @@ class TailAveraging(Reporter, TrainerCallback):
         self._statistics = AverageStatistics()
         self._module_weights = ModuleWeights(self._weights, self._statistics)
         self._weights_only = WeightsOnlyCheckpoints()
-        self._own_average, self._renamed_keys = OwnAverage(), RenamedKeys()
+        self._own_average = OwnAverage()
+        self._renamed_keys = RenamedKeys()
         self._is_resumed = False
-        self._patches, self._loop_patches = Patches(), LoopPatches()
+        self._patches = Patches()
+        self._loop_patches = LoopPatches()
         self._was_trainable: dict[int, bool] = {}  # by `id`, at the last step of its optimizer
         self._reset()
         self._result_store = ResultStore()
@@ -185,7 +192,9 @@ class TailAveraging(Reporter, TrainerCallback):
         self._weights.reset()
         self._statistics.reset()
         self._module_weights.reset()
-        self._first_step, self._last_update, self._weights.has_diverged = 0, 0, False
+        self._first_step = 0
+        self._last_update = 0
+        self._weights.has_diverged = False
 
     @property
     def state_key(self) -> str:
@@ -278,7 +287,8 @@ class TailAveraging(Reporter, TrainerCallback):
         # The window of `anytime` begins between a quarter and half of the steps so far.
         is_open = self.kind == "tail" and 0.25 <= self.start <= 0.5
         is_open = is_open and not math.isfinite(num_training_steps(trainer))
-        first, self._weights.kind = 0, "anytime" if is_open else self.kind
+        first = 0
+        self._weights.kind = "anytime" if is_open else self.kind
         if self._weights.kind != "anytime":
             first = num_steps_before_tail(trainer, self.start, "start")
             if self._counts_batches(pl_module):
@@ -430,7 +440,8 @@ class TailAveraging(Reporter, TrainerCallback):
             if isinstance(trainer.strategy, SavesRanks):
                 trainer.strategy.note_swapped_out(own)
         held.recalibrate(trainer, pl_module)
-        state, has_shards = self.state_dict(), self._weights.is_sharded
+        state = self.state_dict()
+        has_shards = self._weights.is_sharded
         is_training = trainer.state.fn == TrainerFn.FITTING and not held.is_kept
         if is_training and self._keeps:
             state |= save_average(checkpoint, held.values_to_save(trainer, pl_module), trainer)
@@ -491,7 +502,8 @@ class TailAveraging(Reporter, TrainerCallback):
         self._is_resumed = True
         self._weights.load_state_dict(state_dict)
         self._statistics.load_state_dict(state_dict)
-        self._first_step, self._last_update = state_dict["start"], state_dict["last_update"]
+        self._first_step = state_dict["start"]
+        self._last_update = state_dict["last_update"]
         held.step = 0  # a run without a checkpoint does not continue from here
         self._weights.has_diverged = state_dict["has_diverged"]
         held.samples = state_dict.get("last_weights", {})

@@ -85,10 +85,8 @@ def as_saved(
     values: Mapping[str, Tensor], state: Mapping[str, Any], trainer: Trainer
 ) -> Mapping[str, Tensor]:
     """Return the values sharded if a checkpoint's ``state`` is, and otherwise gathered on rank 0; a collective."""
-    values, masks = (
-        dict(values),
-        dict(trainer.lightning_module.named_buffers(remove_duplicate=False)),
-    )
+    values = dict(values)
+    masks = dict(trainer.lightning_module.named_buffers(remove_duplicate=False))
     for name in [name for name in values if name not in state and mask_name(name) in masks]:
         value = values.pop(name)  # the checkpoint has made the pruning permanent
         values[name.removesuffix("_orig")] = value * masks[mask_name(name)].to(value)

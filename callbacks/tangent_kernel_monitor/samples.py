@@ -118,7 +118,8 @@ def pose_problem(
 ) -> Problem:
     """Read a batch, and drop the samples that would take too much memory, all of them if necessary."""
     places = find_places(batch, *keys)
-    inputs, targets = value_at(batch, places.inputs), aligned_targets(module, batch, places)
+    inputs = value_at(batch, places.inputs)
+    targets = aligned_targets(module, batch, places)
     model = ModelCall.of(module, batch, places.inputs, places.targets, forward_fn)
     training = _parts_to_train(Problem(model, inputs, targets))
     single = Problem(model, inputs, targets[:1], training=training).kernel(1)
@@ -136,7 +137,8 @@ def pose_problem(
 
 def _parts_to_train(problem: Problem) -> tuple[nn.Module, ...]:
     """Return the submodules that keep training mode; none unless each sample then has its own, deterministic logits."""
-    module, device = problem.model.module, problem.inputs.device
+    module = problem.model.module
+    device = problem.inputs.device
     evaluate_layers(module)
     trial = replace(problem, training=tuple(part for part in module.modules() if part.training))
     before = random_states(device)

@@ -183,9 +183,15 @@ class TangentKernelMonitor(Monitor):
         is_size = lr is None or is_finite_at_least(lr, 0)
         expect(is_size, "lr", "a learning rate", lr, "By default it is that of the optimizer.")
         expect_switch(log_change, "log_change")
-        self.num_samples, self.num_products, self.batch_size = num_samples, num_products, batch_size
-        self.loss, self.lr, self.log_change = loss, lr, log_change
-        self.forward_fn, self.keys, self.seed = forward_fn, (input_key, target_key), seed
+        self.num_samples = num_samples
+        self.num_products = num_products
+        self.batch_size = batch_size
+        self.loss = loss
+        self.lr = lr
+        self.log_change = log_change
+        self.forward_fn = forward_fn
+        self.keys = (input_key, target_key)
+        self.seed = seed
         self.save_figure = save_figure
         self.reset()
 
@@ -414,4 +420,5 @@ class TangentKernelMonitor(Monitor):
         self.outcomes = copy.deepcopy(state_dict["outcomes"])
         kernel = state_dict["kernel"]
         self.kernel = None if kernel is None else KernelSketch.from_state(kernel)
-        self._num_looks, self._num_used = state_dict["num_looks"], state_dict.get("num_used")
+        self._num_looks = state_dict["num_looks"]
+        self._num_used = state_dict.get("num_used")

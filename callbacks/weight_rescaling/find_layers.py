@@ -106,7 +106,8 @@ def _scale_during_calls_(
 
     parts = {clean(name): part for name, part in module.named_modules()}
     for layer, scale in zip(layers, _scale_at_random_(layers, granularity), strict=True):
-        apply, undo = partial(multiply, layer, scale), partial(multiply, layer, 1 / scale)
+        apply = partial(multiply, layer, scale)
+        undo = partial(multiply, layer, 1 / scale)
         undo()
         for name in layer.names:
             hooks.enter_context(parts[name].register_forward_pre_hook(apply))

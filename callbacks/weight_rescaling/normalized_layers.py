@@ -58,7 +58,8 @@ class NormalizedLayer:
         )
         self.target: Tensor | None = None
         self.squares: Tensor | None = None
-        self.num_squares, self.total = 0, 1.0
+        self.num_squares = 0
+        self.total = 1.0
         self.gain = math.inf
 
     @property
@@ -129,7 +130,8 @@ class NormalizedLayer:
             None if value is None else value.to(device, copy=True)
             for value in (state["target"], state["squares"])
         )
-        layer.num_squares, layer.total = state["num_squares"], state["total"]
+        layer.num_squares = state["num_squares"]
+        layer.total = state["total"]
         return layer
 
 

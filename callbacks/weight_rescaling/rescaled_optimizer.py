@@ -143,8 +143,10 @@ class RescaledOptimizer:
     def __init__(
         self, optimizer: Optimizer, layers: list[NormalizedLayer], settings: Settings
     ) -> None:
-        self.optimizer, self.settings = optimizer, settings
-        self.num_steps, self.num_since = 0, 0
+        self.optimizer = optimizer
+        self.settings = settings
+        self.num_steps = 0
+        self.num_since = 0
         self._all_layers = layers
         self._layers: list[NormalizedLayer] = []
         self._cache_key: tuple[int, list[NormalizedLayer]] | None = None

@@ -169,7 +169,8 @@ class WeightRescaling(Reporter, TrainerCallback):
         self.every_n_epochs = (
             1 if every_n_steps is None and every_n_epochs is None else every_n_epochs
         )
-        self.patterns, self.log_layers = layers, log_layers
+        self.patterns = layers
+        self.log_layers = log_layers
         self._restored: dict[str, Any] | None = None
         self._renamed_keys = RenamedKeys()
         self._reset()
@@ -365,7 +366,8 @@ class WeightRescaling(Reporter, TrainerCallback):
                 [NormalizedLayer.from_state(pl_module, state) for state in restored.get(key, ())]
                 for key in ("layers", "unchecked")
             )
-            self._num_epochs, self._num_times = restored["num_epochs"], restored["num_times"]
+            self._num_epochs = restored["num_epochs"]
+            self._num_times = restored["num_times"]
             self._first_norm = restored["first_norm"]
             if self._target == "auto":
                 # A state without a target is from a version whose default was `unit`.
@@ -405,7 +407,8 @@ class WeightRescaling(Reporter, TrainerCallback):
             self._first_norm, _ = _geometric_means(found)
 
     def _set_targets(self, layers: Sequence[NormalizedLayer]) -> None:
-        target, granularity = self._target, self.settings.granularity
+        target = self._target
+        granularity = self.settings.granularity
         if target in (None, "equilibrium") or not layers:
             return
         weights = [layer.weight for layer in layers]

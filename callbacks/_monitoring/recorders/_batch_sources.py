@@ -59,7 +59,8 @@ class Source(ABC):
     def __init__(self, num_coordinates: int | None) -> None:
         self.rows: list[Tensor] = []
         self.widths: dict[str, int] = {}
-        self._num_coordinates, self._draw = num_coordinates, 0
+        self._num_coordinates = num_coordinates
+        self._draw = 0
         self._strides: dict[str, int] = {}
         self._weights = torch.empty(0)  # of each coordinate: the number of those that it stands for
         self._parts: dict[str, Tensor] = {}  # of the backward pass in progress
@@ -72,7 +73,8 @@ class Source(ABC):
         self, trainer: Trainer, taps: Taps, index: ModuleIndex, sizes: list[int], draw: int
     ) -> None:
         """Prepare for a batch with ``sizes`` samples from its loaders; ``draw`` decides on the coordinates."""
-        self._draw, self._parts = draw, {}
+        self._draw = draw
+        self._parts = {}
         if not self._strides:
             self._choose_coordinates(index.trainable(), trainer.strategy.root_device)
         if not _reads_grad(trainer):
@@ -91,7 +93,8 @@ class Source(ABC):
 
     def join(self, parts: dict[str, Tensor]) -> Tensor:
         """Copy the coordinates of all parameters into one tensor."""
-        device, widths = self._weights.device, self.widths.items()
+        device = self._weights.device
+        widths = self.widths.items()
         row = [
             parts[x].to(device) if x in parts else torch.zeros(n, device=device) for x, n in widths
         ]
@@ -145,7 +148,8 @@ class Source(ABC):
 class Microbatches(Source):
     """Compare the gradients that one step accumulates."""
 
-    name, words = "microbatches", "the gradients of the micro-batches of the training steps"
+    name = "microbatches"
+    words = "the gradients of the micro-batches of the training steps"
 
     def add(
         self, trainer: Trainer, row: Tensor, size: int, has_stepped: bool, stride: int
@@ -167,7 +171,9 @@ class Microbatches(Source):
 class Ranks(Microbatches):
     """Compare the gradients of all ranks and micro-batches, with one small all-reduce per recorded step."""
 
-    name, words, is_shared = "ranks", "the gradients of each rank in the training steps", True
+    name = "ranks"
+    words = "the gradients of each rank in the training steps"
+    is_shared = True
     _last_sums: tuple[Tensor, Tensor] | None = None  # of this rank, and of all
 
     def _share(self, sums: Tensor, stride: int) -> None:
@@ -186,7 +192,8 @@ class Ranks(Microbatches):
 class Successive(Source):
     """Compare each rank's gradients of three successive steps."""
 
-    name, words = "successive", "successive training steps" + detail(", corrected for momentum")
+    name = "successive"
+    words = "successive training steps" + detail(", corrected for momentum")
     contradiction = "successive gradients differ more by the updates than by noise"
 
     def __init__(self, num_coordinates: int | None) -> None:
@@ -214,7 +221,8 @@ class Successive(Source):
         products = (torch.stack(rows[:-1]) * (row * self._weights)).sum(1)
         rise = products[:-1].mean() - products[-1]
         new = torch.stack([trace / max(size, 1), signal - products[-1], signal, rise])
-        new, recent = new.nan_to_num(0.0, 0.0, 0.0), _DECAY * upload(self._moving_sums, new.device)
+        new = new.nan_to_num(0.0, 0.0, 0.0)
+        recent = _DECAY * upload(self._moving_sums, new.device)
         self._moving_sums = torch.cat([recent[:-1] + new, recent[-1:].hypot(new[-1:])])
         return terms
 

@@ -39,17 +39,18 @@ class Examples(Source):
     Each part has one row per group, and a last one with the real gradient, to which the others must add up.
     """
 
-    name, words = (
-        "per-example",
-        "per-example gradients" + detail(" of the training steps") + ASSUMPTION,
-    )
+    name = "per-example"
+    words = "per-example gradients" + detail(" of the training steps") + ASSUMPTION
     contradiction = "the gradients of the examples of a batch depend on each other"
 
     def __init__(self, num_coordinates: int | None) -> None:
         super().__init__(num_coordinates)
         self._sizes: list[int] = []
         self._blocks: dict[str, Block] = {}
-        self._groups, self._can_probe, self._is_coupled, self._is_checked = 0, False, False, False
+        self._groups = 0
+        self._can_probe = False
+        self._is_coupled = False
+        self._is_checked = False
         self._unsupported = ""  # a parameter that has a gradient, and no block
         self._squares = torch.zeros(2)  # of what the groups leave unexplained, and of all rows
 
@@ -57,7 +58,9 @@ class Examples(Source):
         self, trainer: Trainer, taps: Taps, index: ModuleIndex, sizes: list[int], draw: int
     ) -> None:
         """Hook all parameters, and the layers that own them."""
-        self._sizes, self._groups, self._parts = sizes, num_groups(math.gcd(*sizes) or 1), {}
+        self._sizes = sizes
+        self._groups = num_groups(math.gcd(*sizes) or 1)
+        self._parts = {}
         self._can_probe = not index.fsdp_units  # FSDP2 gathers in any backward pass
         self._blocks = {}
         self.widths = dict.fromkeys(index.trainable(), 0)
@@ -91,7 +94,8 @@ class Examples(Source):
         """Compare the groups with each other, and their sum with the real gradient."""
         if not size or self._groups < 2:
             # All ranks must count the step, or they would measure at different ones.
-            shape, device = (2, sum(self.widths.values())), trainer.strategy.root_device
+            shape = (2, sum(self.widths.values()))
+            device = trainer.strategy.root_device
             is_needed = has_stepped and trainer.world_size > 1
             return torch.full(shape, math.nan, device=device) if is_needed else None
         terms, squares = group_terms(row[:-1], row[-1], size)
@@ -101,7 +105,8 @@ class Examples(Source):
 
     def check(self, trainer: Trainer) -> str | None:
         """Wait for the device, and compare with the real gradients."""
-        (error, total), self._squares = self._squares.tolist(), torch.zeros_like(self._squares)
+        error, total = self._squares.tolist()
+        self._squares = torch.zeros_like(self._squares)
         reasons = {
             "a batch has a single example": self._groups < 2 and not self._is_checked,
             "the loss makes the examples of a batch depend on each other": self._is_coupled,
@@ -110,7 +115,8 @@ class Examples(Source):
             ),
             "per-example gradients do not add up to the gradient": error > _TOLERANCE**2 * total,
         }
-        self._is_checked, flags = True, reduce_max(trainer, list(map(float, reasons.values())))
+        flags = reduce_max(trainer, list(map(float, reasons.values())))
+        self._is_checked = True
         return next((reason for reason, flag in zip(reasons, flags, strict=True) if flag), None)
 
     def state_dict(self) -> dict[str, Any]:
@@ -118,14 +124,16 @@ class Examples(Source):
         return {"earlier": [self._squares.cpu()]}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        (self._squares,), self._is_checked = state_dict["earlier"], True
+        (self._squares,) = state_dict["earlier"]
+        self._is_checked = True
 
     def _after_layer(
         self, block: Block, names: dict[str, str], inputs: Tensor, output: Tensor
     ) -> partial[None] | None:
         """Keep what the block needs, unless the first dimension may not count the examples."""
         if isinstance(block, AffineBlock):
-            inputs, has_rows = output, output.ndim > 1 and block.fits(output)
+            inputs = output
+            has_rows = output.ndim > 1 and block.fits(output)
         elif isinstance(block.layer, (nn.Conv1d, nn.Conv2d, nn.Conv3d)):
             has_rows = output.ndim == len(block.layer.kernel_size) + 2
         else:

@@ -109,7 +109,8 @@ class GradientNorms(OptimizerReader[_Squares]):
                 continue
             history.add(step, norm)
             self.zeros[index].add(step, is_zero=norm == 0)
-        self._steps, self._squares = [], []
+        self._steps = []
+        self._squares = []
         spikes = {step for each in self.histories.values() for step in each.spikes}
         self.short_batches = {step: x for step, x in self.short_batches.items() if step in spikes}
 

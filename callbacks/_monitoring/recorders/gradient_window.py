@@ -25,7 +25,9 @@ from lightning_sgd.functional.noise._sparse import select_entries
 from lightning_sgd.functional.noise.gradient_sample import GradientSample, num_reals
 from lightning_sgd.functional.noise.step_noise import noisy_columns, stride_for, strided
 
-NUM_STEPS, MIN_STEPS, MIN_FINAL_STEPS = 64, 16, 4
+NUM_STEPS = 64
+MIN_STEPS = 16
+MIN_FINAL_STEPS = 4
 
 
 class GradientWindow(OptimizerReader[Tensor], Recorder):
@@ -40,7 +42,8 @@ class GradientWindow(OptimizerReader[Tensor], Recorder):
 
     def __init__(self, num_coordinates: int | None, seed: int) -> None:
         super().__init__()
-        self.num_coordinates, self.seed = num_coordinates, seed
+        self.num_coordinates = num_coordinates
+        self.seed = seed
         self._rows: deque[Tensor] = deque(maxlen=NUM_STEPS)
         self._widths: dict[int, dict[str, int]] = {}  # by optimizer and parameter
 

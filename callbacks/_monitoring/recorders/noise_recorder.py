@@ -65,12 +65,15 @@ class NoiseRecorder(Recorder):
         seed: int,
         can_draw_batches: Callable[[Trainer], bool],
     ) -> None:
-        self.num_coordinates, self.by_layer, self.seed = num_coordinates, by_layer, seed
+        self.num_coordinates = num_coordinates
+        self.by_layer = by_layer
+        self.seed = seed
         self.is_settled = self._is_tapped = self._misses_backward = False
         self.names: list[str] = []
         self.rejected: dict[str, str] = {}
         self._source: Source | None = None
-        self._taps, self._can_draw = Taps(), can_draw_batches
+        self._taps = Taps()
+        self._can_draw = can_draw_batches
         self._index: ModuleIndex | None = None
         self.batch_size = self._num_pending = self._stale_at = 0
         self._num_batches = self._size = self._began_at = 0  # of the step and the batch in progress
@@ -107,7 +110,8 @@ class NoiseRecorder(Recorder):
 
     def begin_batch(self, trainer: Trainer, batch: Any, batch_idx: int) -> None:
         """Choose the source, and attach hooks if this step is recorded."""
-        module, self._began_at = trainer.lightning_module, trainer.global_step
+        module = trainer.lightning_module
+        self._began_at = trainer.global_step
         self._num_batches += 1
         self.remove_hooks()  # of a batch that the module skipped
         self._is_tapped = False
@@ -116,23 +120,28 @@ class NoiseRecorder(Recorder):
             self._first_step = None
             return
         if self._index is None or not self.is_settled or self.num_steps >= self._stale_at:
-            self._index, self._stale_at = ModuleIndex(module), self.num_steps + NUM_INDEXED
+            self._index = ModuleIndex(module)
+            self._stale_at = self.num_steps + NUM_INDEXED
         self._params = params = self._index.trainable()
         is_ready = params and not any(map(is_lazy, params.values()))
         if not is_ready or (kind := self._choose(trainer, self._index)) is None:
             return
         if type(self._source) is not kind or list(params) != self.names:
             self.is_settled &= type(self._source) is kind
-            self._source, self.names = kind(self.num_coordinates), list(params)
-            self._moments, self._num_pending = None, 0
+            self._source = kind(self.num_coordinates)
+            self.names = list(params)
+            self._moments = None
+            self._num_pending = 0
         assert self._source is not None
         if first != self._first_step:
-            self._source.rows, self._first_step = [], first
+            self._source.rows = []
+            self._first_step = first
         if not module.automatic_optimization:
             owners = {id(p): id(x.param_groups) for x in trainer.optimizers for p in trained_by(x)}
             self._owners |= {name: owners[id(p)] for name, p in params.items() if id(p) in owners}
         sizes = samples_by_loader(batch, trainer.train_dataloader)
-        self._size, self._is_tapped = sum(sizes), True
+        self._size = sum(sizes)
+        self._is_tapped = True
         self._source.attach(trainer, self._taps, self._index, sizes, self.seed + 7919 * first)
 
     def before_backward(self, trainer: Trainer, loss: Tensor | None = None) -> None:
@@ -173,7 +182,8 @@ class NoiseRecorder(Recorder):
     def end_batch(self, trainer: Trainer) -> None:
         """Add the batch to its step, and a complete step to the sums."""
         self.remove_hooks()
-        parts, self._stepped, self._staged = self._stepped, {}, {}
+        parts, self._stepped = self._stepped, {}
+        self._staged = {}
         num_stepped = trainer.global_step - self._began_at
         if self._is_tapped and self._source is not None:
             num = 1 if trainer.lightning_module.automatic_optimization else self._num_batches
@@ -189,7 +199,8 @@ class NoiseRecorder(Recorder):
             elif not self.is_settled:
                 self._settle(trainer, self._source)
         if num_stepped:
-            self.num_steps, self._num_batches = self.num_steps + 1, 0
+            self.num_steps = self.num_steps + 1
+            self._num_batches = 0
 
     def remove_hooks(self) -> None:
         """Leave the module as it was."""
@@ -231,13 +242,15 @@ class NoiseRecorder(Recorder):
             self._reject(reason)
             return {}
         self.trouble = Recorder.trouble
-        keys, device = ["", *(self.names if self.by_layer else ())], trainer.strategy.root_device
+        keys = ["", *(self.names if self.by_layer else ())]
+        device = trainer.strategy.root_device
         moments = torch.zeros(NUM_MOMENTS, len(keys), dtype=widest_dtype(device), device=device)
         if self._moments is not None:
             moments += self._moments.to(moments)
         if self._source is not None and not self._source.is_shared:
             reduce_sum(moments, trainer.world_size)
-        self._moments, self._num_pending = None, 0
+        self._moments = None
+        self._num_pending = 0
         columns = zip(keys, moments.mT.tolist(), strict=True)
         return {key: mean_noise(x) for key, x in columns if x[0] and (any(x[1:]) or not key)}
 
@@ -255,13 +268,15 @@ class NoiseRecorder(Recorder):
         """Restore :meth:`state_dict`; the unchecked per-example sums in a checkpoint of 0.2.0 are dropped."""
         for name in SAVED.split():
             setattr(self, name, state_dict[name.lstrip("_")])
-        self._first_step, self._moments = state_dict.get("first_step", 0), state_dict["moments"]
+        self._first_step = state_dict.get("first_step", 0)
+        self._moments = state_dict["moments"]
         self.rejected = dict(state_dict.get("rejected", {}))
         if (kind := _SOURCES.get(state_dict["source"])) is not None:
             self._source = kind(self.num_coordinates)
             self._source.load_state_dict(state_dict)
         else:
-            self._moments, self._num_pending = None, 0
+            self._moments = None
+            self._num_pending = 0
 
     def _choose(self, trainer: Trainer, index: ModuleIndex) -> type[Source] | None:
         """Return the source for this step, or set ``obstacle``."""
@@ -295,7 +310,10 @@ class NoiseRecorder(Recorder):
     def _reject(self, reason: str) -> None:
         """Drop the source and its sums; the next step chooses another one, or sets ``obstacle``."""
         self.rejected[str(self.source)] = self.trouble = reason
-        self._source, self._moments, self._num_pending, self.is_settled = None, None, 0, False
+        self._source = None
+        self._moments = None
+        self._num_pending = 0
+        self.is_settled = False
 
     def _settle(self, trainer: Trainer, source: Source) -> None:
         """Check the source's first batch on all ranks."""

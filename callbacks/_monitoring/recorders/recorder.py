@@ -60,7 +60,9 @@ class Follower(ABC):
     """
 
     waits_for_hooks = True
-    stride, num_steps, num_recorded = 1, 0, 0
+    stride = 1
+    num_steps = 0
+    num_recorded = 0
 
     @property
     def hook_seconds(self) -> float:

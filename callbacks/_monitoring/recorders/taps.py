@@ -28,7 +28,8 @@ class Taps:
     """
 
     def __init__(self) -> None:
-        self.is_recording, self.seconds = False, 0.0
+        self.is_recording = False
+        self.seconds = 0.0
         self._handles: list[RemovableHandle] = []
         self._error: Exception | None = None
 
@@ -67,7 +68,8 @@ class Taps:
 
     def stop(self) -> None:
         """Stop recording, and raise the error of a hook, which would otherwise have aborted the backward pass."""
-        error, self._error, self.is_recording = self._error, None, False
+        self.is_recording = False
+        error, self._error = self._error, None
         if error is not None:
             raise error
 
