@@ -137,7 +137,8 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
 
     own_keys = ("mixers", "periods", "losses")
     period: int | None
-    sends_messages, _longest_period = True, 1  # neighbors meet in every step
+    sends_messages = True  # neighbors meet in every step
+    _longest_period = 1
 
     metric_keys: ClassVar[tuple[str, ...]] = (
         "comm/bytes_per_step",
@@ -201,7 +202,9 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         expect(not adaptive or period is not None, "period", "a number", period, remedy)
         remedy = "Use 0 to disable smoothing; the default is 0.9."
         expect(0 <= loss_smoothing < 1, "loss_smoothing", "in [0, 1)", loss_smoothing, remedy)
-        self.period, self.adaptive, self.loss_smoothing = period, adaptive, loss_smoothing
+        self.period = period
+        self.adaptive = adaptive
+        self.loss_smoothing = loss_smoothing
         self._expect_period()
         self._choose_for_rounds({})
         self._warned = False
@@ -386,7 +389,9 @@ class Mixer:
         *,
         in_background: bool = False,
     ) -> None:
-        self.exchange, self.mixing, self.replica = exchange, mixing, replica
+        self.exchange = exchange
+        self.mixing = mixing
+        self.replica = replica
         self.wire_dtype = wire_dtype
         self.num_rounds = 0
         # In the background, an evaluation may average in the replica's buffers while messages are pending.
@@ -410,7 +415,9 @@ class Mixer:
 
     def _follow_buffers(self) -> None:
         if (flat := self.replica.flat) is not self._flat:
-            self._flat, self._outgoing, self._incoming = flat, flat, []
+            self._flat = flat
+            self._outgoing = flat
+            self._incoming = []
 
     def mix(self) -> None:
         """Mix the present parameters with those of the neighbors."""
@@ -420,7 +427,8 @@ class Mixer:
 
     def send(self) -> None:
         """Start sending the present parameters to the neighbours of this round, and receiving theirs."""
-        rank, number = self.exchange.rank, self.num_rounds
+        rank = self.exchange.rank
+        number = self.num_rounds
         receive = self.mixing.receive(rank, number)
         self._follow_buffers()
         if self._sends_copy and self._outgoing is self._flat:
@@ -447,7 +455,8 @@ class Mixer:
         if self._pending is None:
             return
         is_finite = self.exchange.wait_finite(self._pending, self._outgoing.buffers)
-        incoming, self._pending = self._pending.receive.values(), None
+        incoming = self._pending.receive.values()
+        self._pending = None
         buffers = zip(self._flat.buffers, self._outgoing.buffers, *incoming, strict=True)
         if may_apply and is_finite:
             for own, _, *got in buffers:
@@ -492,7 +501,8 @@ class Mixer:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore :meth:`state_dict`."""
-        self.num_rounds, self._change = state["num_rounds"], None
+        self.num_rounds = state["num_rounds"]
+        self._change = None
         self._follow_buffers()
         if state["change"] is not None:
             pairs = zip(state["change"], self._flat.buffers, strict=True)

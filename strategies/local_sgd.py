@@ -183,7 +183,8 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
             average == "last" or period is None, "average", "'last' with a period", average, remedy
         )
         expect_tail_start(tail_start, "tail_start")
-        self.warmup_steps, self.tail_start = warmup_steps, tail_start
+        self.warmup_steps = warmup_steps
+        self.tail_start = tail_start
         self._first_step_of_tail = 0
         self._tails: list[RunningMean] = []
 
@@ -292,7 +293,8 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
             if self.fragments == 1:
                 replica.share()
             if is_last:
-                steps, compression = replica.num_steps, self.compression if self._peers else None
+                steps = replica.num_steps
+                compression = self.compression if self._peers else None
                 num_rounds = (steps - self.warmup_steps) // (self.schedule.period(steps) or 1)
                 self.common_model.average_rest(replica, compression, num_rounds)
         self._rounds.match_moments(replica)

@@ -36,7 +36,9 @@ RAISE_IT = (
 )
 """The remedy where the compensation is not available."""
 
-LR, GRADIENT, DECAY = 1e-3, 1e-3, 0.5
+LR = 1e-3
+GRADIENT = 1e-3
+DECAY = 0.5
 NUM_STEPS = 8  # RAdam normalizes from the sixth on
 _PLAIN = {"capturable": False, "fused": False}
 _Settings = dict[str, Any]
@@ -250,7 +252,9 @@ def _last_steps(
 ) -> list[Tensor]:
     """Return each group's last step, with ``scale`` on all gradients and ``factor`` on the last learning rate."""
     torch.default_generator.manual_seed(0)
-    changes, params, groups = {"lr": LR, "weight_decay": decay, **_PLAIN}, [], []
+    changes = {"lr": LR, "weight_decay": decay, **_PLAIN}
+    params = []
+    groups = []
     for group in param_groups:
         num_dims = max((param.dim() for param in group["params"]), default=2)
         params.append(
@@ -292,7 +296,8 @@ def _copy_attributes(
 def _construct(
     cls: type[Optimizer], groups: list[_Settings], defaults: _Settings, attributes: _Settings
 ) -> Optimizer:
-    known, (_, *names) = attributes | defaults, signature(cls).parameters
+    known = attributes | defaults
+    _, *names = signature(cls).parameters
     return cls(groups, **{name: known[name] for name in names if name in known})
 
 
@@ -350,7 +355,8 @@ class ScaledStep:
 
     def describe(self) -> str:
         """Say what the probe has decided."""
-        name, kinds = type(self.optimizer).__name__, self.kinds()
+        name = type(self.optimizer).__name__
+        kinds = self.kinds()
         if not self.normalizes():
             return f"not compensated for {name}"
         count = len(kinds) - kinds.count(Kind.PROPORTIONAL)
@@ -360,7 +366,8 @@ class ScaledStep:
 
     def scale(self, factor: float, kinds: Sequence[Kind] | None = None) -> Callable[[], None]:
         """Scale all groups, and return what undoes it; given their kinds, only normalized steps, without decay."""
-        groups, settings = self.optimizer.param_groups, []
+        groups = self.optimizer.param_groups
+        settings = []
         for index, kind in enumerate(kinds or [Kind.NORMALIZED] * len(groups)):
             group = groups[index]
             values = {} if kind == Kind.PROPORTIONAL else {"lr": group["lr"] * factor}

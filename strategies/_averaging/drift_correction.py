@@ -101,7 +101,8 @@ class DriftCorrection:
         if not used:  # a skipped batch
             return
         self._used.update(used)
-        gradients, indices = [], []
+        gradients = []
+        indices = []
         for index, param in enumerate(params):
             if param.grad is None and param in self._active:
                 param.grad = torch.zeros_like(param)  # or the corrections would not sum to zero

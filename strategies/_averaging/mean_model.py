@@ -81,7 +81,8 @@ class MeanModel(CommonModel):
             OptimizerParameters(index, optimizer) for index, optimizer in enumerate(optimizers)
         ]
         self.model_to_average = model_to_average
-        self.buffer_policy, self.state_policy = buffer_policy, state_policy
+        self.buffer_policy = buffer_policy
+        self.state_policy = state_policy
         self._parameters = unique(parameters)
         self._varying_names: set[str] = set()  # of buffers that have differed, and have a mean
         self._buffers_diverged = False
@@ -112,7 +113,8 @@ class MeanModel(CommonModel):
 
     def mark_diverged(self) -> None:
         """Expect buffers to differ; the replicas record by themselves whether their weights do."""
-        self._buffers_diverged, self._has_trained = self._has_buffers, True
+        self._buffers_diverged = self._has_buffers
+        self._has_trained = True
         if self.exchange is not None:
             self.identical = []
 
@@ -142,7 +144,8 @@ class MeanModel(CommonModel):
         The buffers of frozen layers are combined with them, or they would jump in the next round.
         """
         assert self.exchange is not None
-        trainable, step = set(replica.tensors), replica.num_steps
+        trainable = set(replica.tensors)
+        step = replica.num_steps
         frozen = [tensor for tensor in before if tensor not in trainable]
         combine_(self.exchange, self.exchange.differing(frozen, step), Purpose.ROUND, step)
         if frozen and self.buffer_policy != "local":
@@ -360,7 +363,9 @@ class MeanModel(CommonModel):
     def _exchange_buffers(
         self, buffers: Sequence[Tensor], purpose: Purpose, *, from_first: bool
     ) -> None:
-        exchange, step, large = self.exchange, self._step, list(self._large(buffers))
+        exchange = self.exchange
+        step = self._step
+        large = list(self._large(buffers))
         assert exchange is not None
         for flat, dtype in packed_buckets(_without(buffers, large), large):
             if from_first:

@@ -128,7 +128,8 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         )
         self.lr_compensation = lr_compensation is True
         self.drift_correction = drift_correction is True
-        self._rounds, self._peak_bytes = Rounds([], RoundSettings()), PeakBytes()
+        self._rounds = Rounds([], RoundSettings())
+        self._peak_bytes = PeakBytes()
         self._scaled_steps: dict[OptimizerParameters, ScaledStep] = {}
 
     def _set_rounds(
@@ -157,7 +158,8 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             remedy = "Omit it to send 32 bits per weight."
             expect_one_of(compression, Compression, "compression", remedy)
         if period is None:
-            expected, remedy = "'average' without a period", "Set a period, such as 8."
+            expected = "'average' without a period"
+            remedy = "Set a period, such as 8."
             expect(self.make_outer is None, "outer_optimizer", expected, outer, remedy)
             remedy = "Only rounds are compressed, not the final average. Set a period, such as 32."
             expect(compression is None, "compression", "null without a period", compression, remedy)
@@ -175,7 +177,8 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         """Return the fragment whose period has ended with this step, if any."""
         if self.fragments == 1:
             return 0 if self.schedule.is_due(replica.num_steps, replica.num_since) else None
-        step, period = replica.num_steps - self.warmup_steps, self.schedule.table[0]
+        step = replica.num_steps - self.warmup_steps
+        period = self.schedule.table[0]
         return next(iter(due_fragments(step, period or 1, self.fragments)), None)
 
     def _describe_exchange(self) -> str:
@@ -381,7 +384,8 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         """Say if the period is too long or a further ``fit`` starts the method anew, and write the start message."""
         if self.num_replicas > MIN_REPLICAS and self._reports_factor():
             self._warn_of_long_period()
-        trainer, has_outer = self._trainer, self.make_outer is not None
+        trainer = self._trainer
+        has_outer = self.make_outer is not None
         if (
             has_outer
             and trainer.global_step
@@ -427,7 +431,8 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         super().begin()
         if self._layout.is_sharded:
             refuse_on_shards(self.make_outer)
-        self._rounds, self._peak_bytes = self._make_rounds(), PeakBytes()
+        self._rounds = self._make_rounds()
+        self._peak_bytes = PeakBytes()
         if self.state_policy == "match" and self._peers is not None:
             self._rounds.matchings = [self._make_matching(x, self._peers) for x in self.replicas]
         self._scaled_steps = {}
@@ -462,7 +467,8 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
 
     def take_over(self, replica: OptimizerParameters) -> None:
         """Watch the first steps of an optimizer for master weights, and for updates that it sends to other ranks."""
-        name, step = type(self).__name__, self._phases
+        name = type(self).__name__
+        step = self._phases
         # The start message says why the automatic setting leaves out one of the first optimizers.
         is_announced = "lr_compensation" in self._automatic and not self._is_running
         warns = self.lr_compensation and not is_announced

@@ -65,7 +65,8 @@ class Mean:
     is_offset = False
 
     def __init__(self, flat: FlatBuffers, receive: Callable[[], None] | None = None) -> None:
-        self._flat, self._receive = flat, receive
+        self._flat = flat
+        self._receive = receive
         self.has_arrived = receive is None
 
     def wait(self) -> None:
@@ -112,11 +113,15 @@ class PackedMean(Mean):
         shards: Collectives | None,
         on_host: tuple[list[Tensor], Callable[..., None]] | None,
     ) -> None:
-        self._wire, self._origin, self._tensors = feedback.wire, origin, flat.tensors
-        self._scratch, self._is_finite = None if is_delayed else flat, is_finite
+        self._wire = feedback.wire
+        self._origin = origin
+        self._tensors = flat.tensors
+        self._scratch = None if is_delayed else flat
+        self._is_finite = is_finite
         self.is_offset = self._wire.is_rotated and any(x.itemsize < 4 for x in flat.tensors)
         self._own = flat if keeps or not is_delayed else None
-        self._feedback, self._shards = feedback, shards
+        self._feedback = feedback
+        self._shards = shards
         self._on_host = on_host or ([], lambda: None)
         if self.is_offset:
             self._offset(flat := flat.clone() if keeps else flat, 1)
@@ -147,7 +152,8 @@ class PackedMean(Mean):
             mine = peers.wait_packed(each).flatten(0, 1)[: layout.num_blocks]
             whole = peers.slices.join(upload(mine.flatten(), buffer.device), Purpose.ROUND, step)
             self._packed.append(whole.view(-1, self._wire.block_bytes))
-        (samples, judge), count = self._on_host, len(self._packed)
+        samples, judge = self._on_host
+        count = len(self._packed)
         found = to_host([*map(self._wire.probe, self._packed), *samples])
         judge(*found[count:])
         has_failed = not all(x.isfinite() for x in found[:count])
@@ -158,7 +164,9 @@ class PackedMean(Mean):
             if self._scratch is not None:
                 self._scratch.pack()  # without the offset
             self._flat = self._scratch or self._own.clone()
-            self._packed, self._feedback.residuals, self.is_offset = [], {}, True
+            self._packed = []
+            self._feedback.residuals = {}
+            self.is_offset = True
             peers.all_reduce_mean(self._flat, Purpose.ROUND, step)
 
     def read(self) -> FlatBuffers:
@@ -193,7 +201,8 @@ def forget_feedback(
     """Drop the errors of some parameters."""
     for key, errors in feedback.residuals.items():
         direction, index = key.split()
-        sizes, first = places[int(index)], (direction == "returned") * peers.rank * errors.numel()
+        sizes = places[int(index)]
+        first = (direction == "returned") * peers.rank * errors.numel()
         starts = BlockLayout(list(sizes.values()), feedback.alignment, peers.slices.part).starts
         parts = errors.view(-1).tensor_split([max(start - first, 0) for start in starts[1:]])
         for param, part in zip(sizes, parts, strict=True):
@@ -216,14 +225,16 @@ def carry_feedback(
         return blocks
 
     feedback.release_row(peers.rank)
-    part, errors = peers.slices.part, dict[Tensor, Tensor]()
+    part = peers.slices.part
+    errors: dict[Tensor, Tensor] = {}
     for i, sizes in enumerate(before):
         if (sent := feedback.residuals.pop(f"sent {i}", None)) is not None:
             old = partial(BlockLayout, list(sizes.values()), feedback.alignment)
             mine = turn_(sent[: old(part).num_blocks].to(next(iter(sizes), sent).device))
             whole = peers.slices.join(mine.flatten(), Purpose.STATE, step)
             errors |= {x: whole[at:][: sizes[x]] for x, at in zip(sizes, old().starts, strict=True)}
-    feedback.residuals, feedback.alignment = {}, feedback.wire.alignment
+    feedback.residuals = {}
+    feedback.alignment = feedback.wire.alignment
     for i, sizes in enumerate(after):
         new = BlockLayout(list(sizes.values()), feedback.alignment, part)
         if kept := [
@@ -231,7 +242,8 @@ def carry_feedback(
         ]:
             blocks = kept[0][0].new_zeros(new.num_blocks, BLOCK)
             for error, start in kept:
-                into, values = blocks.view(-1)[max(start, 0) :], error[max(-start, 0) :]
+                into = blocks.view(-1)[max(start, 0) :]
+                values = error[max(-start, 0) :]
                 into[: len(values)] = values[: len(into)]
             feedback.residuals[f"sent {i}"] = turn_(blocks)
 

@@ -95,8 +95,12 @@ class Round:
     """Whether a mean is used at the boundary after the one at which its exchange starts."""
 
     def __init__(self, replica: OptimizerParameters, settings: RoundSettings) -> None:
-        self.replica, self.settings, self.num_fragments = replica, settings, settings.num_fragments
-        peers, compression, make = settings.peers, settings.compression, settings.make_outer
+        self.replica = replica
+        self.settings = settings
+        self.num_fragments = settings.num_fragments
+        peers = settings.peers
+        compression = settings.compression
+        make = settings.make_outer
         self.feedback: list[ErrorFeedback] = []
         if compression is not None and peers is not None:
             self.feedback = [ErrorFeedback(FORMATS[compression]) for _ in range(self.num_fragments)]
@@ -168,12 +172,14 @@ class Round:
             self.follow(chosen)
             self.begin_step(may_differ)
         for each, flat in zip(self.feedback, self.origin.flats, strict=False):
-            each.residuals, peers = held.get(each, each.residuals), self.settings.peers
+            each.residuals = held.get(each, each.residuals)
+            peers = self.settings.peers
             forget_feedback(cast("PackedPeers", peers), each, places_of(tensors, flat), reloaded)
 
     def _carry_feedback(self, fragment: int, before: list[dict[Tensor, int]]) -> None:
         assert self.origin is not None
-        peers, step = cast("PackedPeers", self.settings.peers), self.replica.num_steps
+        peers = cast("PackedPeers", self.settings.peers)
+        step = self.replica.num_steps
         after = places_of(self.tensors, self.origin.flats[fragment])
         carry_feedback(peers, self.feedback[fragment], before, after, step)
 
@@ -229,14 +235,17 @@ class Round:
 
     def _start(self, flat: FlatBuffers, fragment: int, keeps: bool = False) -> Mean:
         """Start averaging packed weights, whose place the mean takes unless it ``keeps`` them."""
-        peers, step = self.settings.peers, self.replica.num_steps
+        peers = self.settings.peers
+        step = self.replica.num_steps
         if self.feedback and self.origin is not None:
-            peers, feedback = cast("PackedPeers", peers), self.feedback[fragment]
+            peers = cast("PackedPeers", peers)
+            feedback = self.feedback[fragment]
             origin = self.origin.flats[fragment]
             if feedback.alignment != feedback.wire.alignment:
                 self._carry_feedback(fragment, places_of(self.tensors, origin))
             flags = {"is_delayed": self.is_delayed, "is_finite": self._is_finite, "keeps": keeps}
-            shards, on_host = self.settings.shards, None
+            shards = self.settings.shards
+            on_host = None
             if self._check is not None and fragment == 0:  # which has a part of every parameter
                 lr = self.replica.optimizer.param_groups[0].get("lr")
                 on_host = self._check.sample(flat, origin, lr), self._check.judge
@@ -321,7 +330,9 @@ class Rounds:
         settings: RoundSettings,
         kind: Callable[[OptimizerParameters, RoundSettings], Round] | None = Round,
     ) -> None:
-        self.replicas, self.settings, self.is_in_batch = replicas, settings, False
+        self.replicas = replicas
+        self.settings = settings
+        self.is_in_batch = False
         self._own: list[Round] = []
         self._joint: Round | None = None
         self._is_split = False  # until the first step, as in checkpoints without a joint round
@@ -543,7 +554,8 @@ class Rounds:
         entries = iter(state.get(key or "", ()))
         for each in self:
             each.load_own_states(entries)
-        feedback, saved = [x for each in self for x in each.feedback], state.get("residuals", [])
+        feedback = [x for each in self for x in each.feedback]
+        saved = state.get("residuals", [])
         if len(saved) == len(feedback):  # else of other fragments
             alignments = iter(state.get("alignments", ()))
             for errors, residuals in zip(feedback, saved, strict=True):

@@ -198,7 +198,8 @@ def for_rank(
     if is_complete(checkpoint, num_ranks, own_keys, layout):
         return _merged(checkpoint, parts[rank])
     if _is_of_another_strategy(parts, own_keys):
-        why, state = "The checkpoint was saved by another strategy", _shared(parts[0][KEY])
+        why = "The checkpoint was saved by another strategy"
+        state = _shared(parts[0][KEY])
     else:
         why = _describe_difference(checkpoint, num_ranks, layout)
         state = {**_shared(parts[0][KEY]), **_same_on_all(checkpoint)}
@@ -321,7 +322,8 @@ def _same_on_all(checkpoint: Checkpoint) -> Checkpoint:
 
 
 def _describe_difference(checkpoint: Checkpoint, num_now: int, layout: Layout) -> str:
-    num_parts, num_then = len(checkpoint[KEY]["ranks"]), checkpoint[KEY]["num_ranks"]
+    num_parts = len(checkpoint[KEY]["ranks"])
+    num_then = checkpoint[KEY]["num_ranks"]
     if num_parts < num_then:
         return f"The checkpoint holds the states of {num_parts} of {num_then} ranks: the others failed or were rejected"
     if num_then == num_now:

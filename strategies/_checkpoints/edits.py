@@ -32,7 +32,8 @@ def with_edits(saved: Checkpoint, mine: Checkpoint) -> tuple[Checkpoint, set[str
     theirs = _editable(saved)
     now = digests(theirs)
     rest = {key: value for key, value in mine.items() if key not in EDITABLE}
-    merged, names = _merge(before, now, theirs, _editable(mine)), set()
+    merged = _merge(before, now, theirs, _editable(mine))
+    names = set()
     old, new = before.get("state_dict", {}), now.get("state_dict", {})
     for name, source in sources(old, theirs.get("state_dict", {}) if old != new else {}).items():
         if source is None:
@@ -61,7 +62,8 @@ def sources(before: Mapping[str, Any], state: Mapping[str, Any]) -> dict[str, st
 
 def _equivalents(tensor: Tensor, expected: object) -> list[int]:
     """Return the digests of a tensor and, unless it is as expected, of its lossless casts to narrower dtypes."""
-    x, dtypes = local_part(tensor), (torch.float32, torch.float16, torch.bfloat16)
+    x = local_part(tensor)
+    dtypes = (torch.float32, torch.float16, torch.bfloat16)
     own = digests(x)
     is_wide = own != expected and _is_readable(x) and is_plain(x) and x.is_floating_point()
     narrowed = (x.to(dtype) for dtype in dtypes if is_wide and dtype.itemsize < x.itemsize)

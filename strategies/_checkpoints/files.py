@@ -31,7 +31,9 @@ from lightning_sgd.strategies._checkpoints.leaves import Readers
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
 
-LOADED, AVERAGING, NO_CHECKPOINT = "loaded", "averaging", "none"
+LOADED = "loaded"
+AVERAGING = "averaging"
+NO_CHECKPOINT = "none"
 BUCKET = 2**23  # elements of a mean that are on the device at a time
 
 
@@ -101,7 +103,8 @@ def load_on_all_ranks(
     trainer: Trainer, path: CheckpointPath, load: Callable[[Readers], dict[str, Any]]
 ) -> dict[str, Any]:
     """Load the Trainer's checkpoint, and raise on every rank if any cannot. This is a collective."""
-    io, is_alone = trainer.strategy.checkpoint_io, True
+    io = trainer.strategy.checkpoint_io
+    is_alone = True
 
     def add_up(total: Tensor) -> Tensor:
         nonlocal is_alone

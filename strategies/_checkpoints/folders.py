@@ -38,7 +38,8 @@ from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.objects import HARMLESS, allowing
 from lightning_sgd.strategies._weights.views import view_of
 
-METADATA, STRUCTURE = ".metadata", "structure"
+METADATA = ".metadata"
+STRUCTURE = "structure"
 
 _ALLOWED = {
     "torch.distributed.checkpoint.metadata": {
@@ -75,7 +76,8 @@ def write_part(folder: Path, tree: Any) -> None:
         if type(leaf) not in (Tensor, nn.Parameter) or not _is_bulk(leaf):
             return leaf
         key = keys.setdefault(view_of(leaf), f"{len(keys)}:{_name(place)}")
-        items[key], table[place] = leaf.detach(), (key, leaf.shape, leaf.dtype)
+        items[key] = leaf.detach()
+        table[place] = (key, leaf.shape, leaf.dtype)
         return None
 
     # DCP writes an item that is no tensor by `torch.save`.
@@ -102,7 +104,8 @@ class PartReader:
     """Reads what :func:`write_part` wrote."""
 
     def __init__(self, root: Path, folder: Path) -> None:
-        self.root, self.folder = root, folder
+        self.root = root
+        self.folder = folder
         self._items: dict[str, tuple[str, int, int]] = {}
         with self._open(METADATA) as stream:
             for index, info in _MetadataUnpickler(stream).load().state["storage_data"].items():
@@ -169,7 +172,10 @@ class PartReader:
 
 class _Stored(Deferred):
     def __init__(self, reader: PartReader, key: str, shape: torch.Size, dtype: torch.dtype) -> None:
-        self.reader, self.key, self.shape, self.dtype = reader, key, shape, dtype
+        self.reader = reader
+        self.key = key
+        self.shape = shape
+        self.dtype = dtype
 
     def read(self, rows: slice | None = None) -> Tensor:
         tensor: Tensor = self.reader.load(self.key)
@@ -207,7 +213,9 @@ class FolderWriter:
     """
 
     def __init__(self, path: Path, exchange: Collectives | None, step: int) -> None:
-        self.path, self.exchange, self.step = path, exchange, step
+        self.path = path
+        self.exchange = exchange
+        self.step = step
         self.rank = 0 if exchange is None else exchange.rank
 
     def save(self, make_piece: Callable[[], Piece], manifest: Manifest, started: float) -> None:
@@ -252,7 +260,9 @@ class FolderWriter:
     def _publish(self, manifest: Manifest) -> None:
         if self.rank:
             return
-        path, parts, staging = self.path, manifest.parts, self._staging(manifest.parts)
+        path = self.path
+        parts = manifest.parts
+        staging = self._staging(manifest.parts)
         for rank in range(manifest.num_parts):
             if not (staging / parts / f"rank-{rank}" / METADATA).is_file():
                 raise FileNotFoundError(f"The part of rank {rank} is not visible: {SHARE_IT}.")
@@ -300,13 +310,15 @@ class FolderReader:
     """
 
     def __init__(self, path: Path, weights_only: bool | None = None) -> None:
-        self.path, self.weights_only = path, weights_only is not False
+        self.path = path
+        self.weights_only = weights_only is not False
         self.manifest = read_manifest(path)
         self.layout = Layout(self.manifest.ranks_per_replica, self.manifest.is_sharded)
 
     def checkpoint(self, only: Iterable[int] | None = None) -> Checkpoint:
         """Read the structure of all replicas, or of the first and ``only`` some; rank 0's stands in for the rest."""
-        size, count = self.layout.ranks_per_replica, self.manifest.num_parts
+        size = self.layout.ranks_per_replica
+        count = self.manifest.num_parts
         firsts = range(0, count, size) if only is None else sorted({0, *(i * size for i in only)})
         ranks = [range(first, min(first + size, count)) for first in firsts if first < count]
         replicas = [list(map(self._piece, each)) for each in ranks]

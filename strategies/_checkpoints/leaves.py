@@ -105,8 +105,10 @@ class Joined(Deferred):
     """
 
     def __init__(self, shards: Sequence[tuple[int, Saved]], total: int) -> None:
-        first, end = shards[0][1], 0
-        self.shards, self.dtype = shards, first.dtype
+        first = shards[0][1]
+        end = 0
+        self.shards = shards
+        self.dtype = first.dtype
         self.shape = torch.Size([total, *first.shape[1:]])
         for begin, shard in shards:
             if begin == end and shard.shape[1:] == self.shape[1:]:
@@ -143,14 +145,17 @@ class Mean(Deferred):
     def __init__(self, terms: Sequence[Saved], readers: Readers = ALONE) -> None:
         # The ranks of a replica refer to one object, which counts once.
         self.terms = list({id(term): term for term in terms}.values())[bool(readers.rank) :]
-        self.shape, self.dtype, self.readers = terms[0].shape, terms[0].dtype, readers
+        self.shape = terms[0].shape
+        self.dtype = terms[0].dtype
+        self.readers = readers
 
     def read(self, rows: slice | None = None) -> Tensor:
         """Average the rows. With several readers, this is a collective, and each adds all rows of its terms."""
         added, kept = (rows, None) if self.readers.num_ranks == 1 else (None, rows)
         shape = torch.empty(self.shape, device="meta")[added or ...].shape
         total = torch.zeros(shape.numel() + 1, dtype=torch.float64, device="cpu")
-        mean, total[-1] = total[:-1].view(shape), len(self.terms)
+        mean = total[:-1].view(shape)
+        total[-1] = len(self.terms)
         for term in self.terms:
             mean.add_(read(term, added))
         self.readers.add_up(total)

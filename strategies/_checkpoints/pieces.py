@@ -22,7 +22,8 @@ from lightning_sgd.strategies._checkpoints.leaves import Joined, Place, filled, 
 from lightning_sgd.strategies._comm.objects import is_expanded
 from lightning_sgd.strategies._weights.views import view_of
 
-COMMON, PART = "common", "part"
+COMMON = "common"
+PART = "part"
 
 Piece: TypeAlias = dict[str, Any]
 

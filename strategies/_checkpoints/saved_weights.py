@@ -27,7 +27,8 @@ class SavedWeights:
     """
 
     def __init__(self, state: Mapping[str, Any]) -> None:
-        self.state, self._entries = state, dict(state)
+        self.state = state
+        self._entries = dict(state)
         self._names = {id(x): name for name, x in state.items() if isinstance(x, Tensor)}
         self.replacements: Mapping[str, Tensor] = {}
         self.swapped_out: Mapping[str, Tensor] = {}
@@ -55,10 +56,8 @@ class SavedWeights:
         copies = [x for x in _tensors_of_module(checkpoint).values() if not is_sharded(x)]
         names = [k for k in own if any(_is_gathered(x, self._entries.get(k)) for x in copies)]
         for name in inside.gather_texts("\n".join(names))[0].splitlines() if inside else names:
-            self._entries[name], own[name] = (
-                full_tensor(self._entries[name]),
-                full_tensor(own[name]),
-            )
+            self._entries[name] = full_tensor(self._entries[name])
+            own[name] = full_tensor(own[name])
 
     def for_rank(
         self, checkpoint: Mapping[str, Any], own: Mapping[str, Any], identical: Iterable[Tensor]
@@ -164,7 +163,8 @@ def _is_copy(entry: Any, original: Any) -> bool:
     if not is_same_kind or is_sharded(entry) != is_sharded(original):
         return False
     # Shards only: comparing DTensors is a collective.
-    entry, original = local_part(entry), local_part(original)
+    entry = local_part(entry)
+    original = local_part(original)
     original = original.to(entry)
     if entry.itemsize == 1:  # `equal` may not support float8
         return torch.equal(original.view(torch.uint8), entry.view(torch.uint8))

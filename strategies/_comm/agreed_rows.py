@@ -162,7 +162,9 @@ class AgreedRows(AllToAll):
 
         if self.num_liars == 0:
             return
-        size, send, received = self._rows.shape[1], {}, {}
+        size = self._rows.shape[1]
+        send = {}
+        received = {}
         for other in range(self.num_ranks):
             rows = [row for row in range(self.num_ranks) if row not in (other, self.rank)]
             # Both sides find the same rows, because honest ranks told each other what they have.
@@ -225,7 +227,8 @@ def can_agree(num_ranks: int, num_liars: int) -> bool:
 
 def check_agreement(num_ranks: int, num_liars: int) -> None:
     """Raise if agreement among so many ranks is impossible, or needs more than ``MAX_DIGESTS`` digests."""
-    f, n = num_liars, num_ranks
+    f = num_liars
+    n = num_ranks
     sharded = "use exchange='sharded', which trusts them to follow the protocol."
     remedy = f"Byzantine agreement is impossible with fewer than {3 * f + 1} ranks. Add ranks, or {sharded}"
     expect(3 * f < n, "num_byzantine", f"less than a third of {n} ranks", f, remedy)

@@ -135,7 +135,8 @@ class AllToAll(Collectives):
         """Return on rank i the mean of the i-th rows of all ranks, and what :meth:`all_to_all` returns."""
         if self._is_gloo:
             received = torch.empty_like(rows)
-            send, receive = dict(enumerate(rows)), dict(enumerate(received))
+            send = dict(enumerate(rows))
+            receive = dict(enumerate(received))
             metadata = self.all_to_all(send, receive, numbers, purpose, step, layout=layout)
             return received.mean(dim=0), metadata
         metadata = self.all_to_all({}, {}, numbers, purpose, step, layout=layout)
@@ -266,7 +267,8 @@ class AllToAll(Collectives):
         # Every rank has the metadata of all, so if one raises, all do; only the first three must agree.
         if bool((metadata[:, :3] == metadata[self.rank, :3]).all()):
             return
-        rows, me = dict(zip(self.ranks, metadata.tolist(), strict=True)), self.ranks[self.rank]
+        rows = dict(zip(self.ranks, metadata.tolist(), strict=True))
+        me = self.ranks[self.rank]
         places = {rank: place(p, at) for rank, (p, at, *_) in rows.items()}
         if not self.is_level:
             self.abort()

@@ -21,7 +21,8 @@ from lightning_sgd.strategies._comm.objects import (
 
 FRAME_BYTES = 2**22
 
-PART_FACTOR, PART_BYTES = 4, 2**26
+PART_FACTOR = 4
+PART_BYTES = 2**26
 """A rank's part of a checkpoint is read up to this multiple of rank 0's, and this many bytes more."""
 
 Reader: TypeAlias = Callable[[Iterable[memoryview], int], Any]
@@ -35,7 +36,9 @@ def send_frames(thing: Any, send: Callable[[Tensor], object], limit: int) -> Non
     """
     size = min(FRAME_BYTES, tensor_bytes(thing) + 2**16)
     frame = torch.empty(size, dtype=torch.uint8, device="cpu")
-    view, num_filled, total = frame.numpy().data, 0, 0
+    view = frame.numpy().data
+    num_filled = 0
+    total = 0
 
     def flush() -> None:
         nonlocal num_filled, total
@@ -48,7 +51,8 @@ def send_frames(thing: Any, send: Callable[[Tensor], object], limit: int) -> Non
     def write(content: memoryview) -> None:
         nonlocal num_filled
         while length := min(len(content), size - num_filled):
-            view[num_filled : num_filled + length], content = content[:length], content[length:]
+            view[num_filled : num_filled + length] = content[:length]
+            content = content[length:]
             num_filled += length
             if num_filled == size:
                 flush()
@@ -61,7 +65,8 @@ def send_frames(thing: Any, send: Callable[[Tensor], object], limit: int) -> Non
 def receive_frames(receive: Callable[[Tensor], object], limit: int) -> Iterator[memoryview]:
     """Yield the frames of :func:`send_frames`; each is valid until the next."""
     frame = torch.empty(0, dtype=torch.uint8, device="cpu")
-    total, num_received = torch.tensor([0]), 0
+    total = torch.tensor([0])
+    num_received = 0
     while True:
         receive(total)
         if not 0 <= int(total) <= limit:

@@ -113,9 +113,11 @@ class Collectives:
     ) -> None:
         self.world: dist.ProcessGroup = group or default_group()
         self.ranks = dist.get_process_group_ranks(self.world)
-        self.rank, self.num_ranks = dist.get_rank(self.world), len(self.ranks)
+        self.rank = dist.get_rank(self.world)
+        self.num_ranks = len(self.ranks)
         self.store = store_of(self.world)
-        self.traffic, self.timeout = Traffic(), timeout or default_pg_timeout
+        self.traffic = Traffic()
+        self.timeout = timeout or default_pg_timeout
         self._in_flight: list[InFlight] = []
         self.inside: Collectives | None = None
         self._between: Collectives | None = None
@@ -149,7 +151,8 @@ class Collectives:
 
     def split(self, inside: Collectives | None, between: Collectives) -> None:
         """Add the two levels of communication, whose traffic and failures count as those of this object."""
-        self.inside, self._between = inside, between
+        self.inside = inside
+        self._between = between
         self._adopt_levels()
 
     def add_side(self, side: Collectives) -> None:
@@ -159,7 +162,8 @@ class Collectives:
 
     def _adopt_levels(self) -> None:
         for level in self._levels:
-            level._parent, level._queue = self, self._queue
+            level._parent = self
+            level._queue = self._queue
             level.failure_reports = self.failure_reports
 
     @property
@@ -407,7 +411,8 @@ class Collectives:
     def start_sums(self, values: list[float], step: int) -> Callable[[], tuple[list[float], int]]:
         """Start to sum numbers, and return what waits for the sums and adds the number of replicas."""
         wait = self.start_numbers(torch.tensor(values, dtype=torch.float64, device="cpu"), step)
-        size, (parents, children) = self.num_ranks // self.peers.num_ranks, tree(self.messages)
+        size = self.num_ranks // self.peers.num_ranks
+        parents, children = tree(self.messages)
         num_outside = sum(x // size != self.rank // size for x in (*parents, *children))
         self._count(*send_traffic(8 * len(values), num_outside))
         return lambda: (wait(), self.peers.num_ranks)

@@ -47,7 +47,8 @@ class _Transfer:
     """One message to a rank and one from it, as far as they have got."""
 
     def __init__(self, header: Header, content: memoryview | None, into: memoryview | None) -> None:
-        self.header, self.expected = bytearray(HEADER.size), b""
+        self.header = bytearray(HEADER.size)
+        self.expected = b""
         self.outgoing: list[memoryview] = []
         self.incoming: list[memoryview] = []
         if content is not None:
@@ -87,7 +88,8 @@ class Connections:
     """
 
     def __init__(self, rank: int, num_ranks: int, store: Store, seconds: float) -> None:
-        self.rank, self.num_ranks = rank, num_ranks
+        self.rank = rank
+        self.num_ranks = num_ranks
         self.lost: dict[int, str] = {}
         self._counts = dict.fromkeys(range(num_ranks), 0)
         self._sockets: dict[int, socket.socket] = {}
@@ -155,7 +157,8 @@ class Connections:
                 selector.register(self._sockets[other], transfer.events, other)
             while transfers and (left := deadline - time.monotonic()) > 0:
                 for key, events in selector.select(left):
-                    transfer, other = transfers[key.data], key.data
+                    transfer = transfers[key.data]
+                    other = key.data
                     if not self._advance(other, transfer, events) or not transfer.events:
                         selector.unregister(key.fileobj)
                         del transfers[other]

@@ -14,7 +14,8 @@ from typing import NoReturn, Protocol
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import PrefixStore, Store
 
-MAX_NAMED, MAX_CHARACTERS = 8, 2000  # ranks or reports in a message; length of a report
+MAX_NAMED = 8  # ranks or reports in a message
+MAX_CHARACTERS = 2000  # of one report
 NO_STORE = "Rank 0 does not answer: it failed, was stopped, or its host is unreachable."
 EQUALLY_LONG = "Give every rank the same number of batches: a sampler that pads, drop_last, or limit_train_batches."
 
@@ -50,9 +51,12 @@ class FailureReports:
     """
 
     def __init__(self, rank: int, num_ranks: int, store: Store, seconds: float = 2.0) -> None:
-        self.rank, self.num_ranks, self.seconds = rank, num_ranks, seconds
+        self.rank = rank
+        self.num_ranks = num_ranks
+        self.seconds = seconds
         self.store = PrefixStore("lightning_sgd/failures", store)
-        self._position, self._deadline = 0, 0.0  # of this rank's report, and for the others'
+        self._position = 0  # of this rank's report
+        self._deadline = 0.0  # for the reports of the other ranks
 
     def publish(self, message: str) -> bool:
         """Store what happened on this rank, in words that continue "rank 3 …"; the first report counts.
@@ -60,7 +64,9 @@ class FailureReports:
         Returns:
             Whether the rank that hosts the store took it in time.
         """
-        taken, is_waiting, message = Event(), isinstance(message, Waiting), message[:MAX_CHARACTERS]
+        taken = Event()
+        is_waiting = isinstance(message, Waiting)
+        message = message[:MAX_CHARACTERS]
 
         def report() -> None:
             with suppress(Exception):  # that rank may be gone
@@ -113,7 +119,8 @@ class FailureReports:
     def _diagnosis(self) -> str:
         """Reuse a diagnosis that covers this rank's report, or all if all have reported; else claim and make one."""
         needed = self.count() if self._wait_for_reports() else self._position
-        claim, mine = "", f"{self.count()} by {self.rank}"
+        claim = ""
+        mine = f"{self.count()} by {self.rank}"
         while not claim or int(claim.split(maxsplit=1)[0]) < needed:
             claim = self.store.compare_set("claim", claim, mine).decode()
         if claim == mine or not poll(lambda: self.store.check([claim]), self.seconds):

@@ -114,7 +114,8 @@ class PendingMean(InFlight):
 
 def tree(group: dist.ProcessGroup) -> tuple[list[int], range]:
     """Return the parent of this rank, unless it is the root, and its children."""
-    rank, ranks = group.rank(), range(group.size())
+    rank = group.rank()
+    ranks = range(group.size())
     return [(rank - 1) // FAN_OUT] * (rank > 0), ranks[FAN_OUT * rank + 1 :][:FAN_OUT]
 
 
@@ -176,7 +177,8 @@ class DeviceQueue:
     def __init__(self, device: torch.device, reports: FailureReports, timeout: timedelta) -> None:
         self.stopwatch = Stopwatch.of(device)
         self._new_event = torch.get_device_module(device).Event
-        self._reports, self._num_old_reports = reports, reports.count()
+        self._reports = reports
+        self._num_old_reports = reports.count()
         self._seconds = TIMEOUT_FRACTION * timeout.total_seconds()
 
     def read(self, tensors: Sequence[Tensor]) -> list[Tensor]:
@@ -201,7 +203,8 @@ class DeviceQueue:
         return copies
 
     def _wait(self, event: torch.Event, deadline: float) -> None:
-        done, failed = Event(), Event()
+        done = Event()
+        failed = Event()
         # In a thread, because a store whose host is stopped blocks without a limit.
         Thread(target=self._watch_reports, args=(done, failed), daemon=True).start()
         try:

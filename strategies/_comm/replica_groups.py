@@ -80,7 +80,8 @@ class ReplicaGroup(Collectives):
 
     def join(self, part: Tensor, purpose: Purpose, step: int) -> Tensor:
         """Concatenate an equally long vector from every rank."""
-        whole, pending = part.new_empty(self.num_ranks * len(part)), InFlight(step=step)
+        whole = part.new_empty(self.num_ranks * len(part))
+        pending = InFlight(step=step)
         with self.timed(purpose, step):
             all_gather_single(whole, part, group=self._group_for(part))
             self._wait(pending)
@@ -105,7 +106,8 @@ class Slices:
     """
 
     def __init__(self, ranks: ReplicaGroup | None) -> None:
-        self.ranks, self.part = ranks, (0, 1) if ranks is None else (ranks.rank, ranks.num_ranks)
+        self.ranks = ranks
+        self.part = (0, 1) if ranks is None else (ranks.rank, ranks.num_ranks)
 
     def take(self, buffer: Tensor) -> Tensor:
         """Return this rank's slice of a flat buffer, without the header and without padding."""
@@ -122,7 +124,8 @@ class Slices:
         """Return a header and this rank's padded slice; the buffer itself if it is not divided."""
         if self.ranks is None:
             return buffer
-        wire, part = buffer.new_zeros(HEADER + self.length(buffer)), self.take(buffer)
+        wire = buffer.new_zeros(HEADER + self.length(buffer))
+        part = self.take(buffer)
         wire[HEADER : HEADER + len(part)] = part
         return wire
 
@@ -173,7 +176,8 @@ class Counterparts(Collectives):
         device: torch.device,
     ) -> None:
         super().__init__(timeout, group=group, device=device)
-        self._replica, self.slices = inside, Slices(None if is_sharded else inside)
+        self._replica = inside
+        self.slices = Slices(None if is_sharded else inside)
         self._uses_host = in_background and self._is_nccl
         if in_background:
             self.background = self._group("background", timeout, "gloo")
@@ -248,7 +252,8 @@ class Counterparts(Collectives):
         pending: PendingPacked,
     ) -> None:
         """All-reduce over gloo in two hops, where its all-gather alone takes one per rank."""
-        received, tag = torch.empty_like(packed), payload_tag(pending.purpose, pending.step, 0)
+        received = torch.empty_like(packed)
+        tag = payload_tag(pending.purpose, pending.step, 0)
         peers = [(self.rank + shift) % self.num_ranks for shift in range(1, self.num_ranks)]
         rows = {peer: [packed[peer]] for peer in peers}
         # Tagged, so that the payload can leave together with the check that all ranks are in this exchange.
@@ -355,6 +360,7 @@ def buckets(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
             size += part.numel()
             if size >= limit:
                 yield bucket
-                bucket, size = [], 0
+                bucket = []
+                size = 0
     if bucket:
         yield bucket

@@ -23,9 +23,11 @@ class RollCall:
     def __init__(self, rank: int, num_ranks: int, store: Store, timeout: timedelta) -> None:
         # The store outlives a run; all ranks have had as many before this one.
         run = store.add(f"lightning_sgd/roll_call/runs/{rank}", 1)
-        self.store, self.timeout = PrefixStore(f"lightning_sgd/roll_call/{run}", store), timeout
+        self.store = PrefixStore(f"lightning_sgd/roll_call/{run}", store)
+        self.timeout = timeout
         self._keys = list(map(str, range(num_ranks)))
-        self._key, self._position = self._keys[rank], 0
+        self._key = self._keys[rank]
+        self._position = 0
         self.pass_step()
 
     def pass_step(self, *, is_quiet: bool = False) -> None:
@@ -39,7 +41,8 @@ class RollCall:
     def find_absent(self) -> list[int]:
         """Report a step with an event; return the first few ranks that passed it without one or did not reach it."""
         self._position += 2
-        waiting, result = self._position - 1, f"absent/{self._position}"
+        waiting = self._position - 1
+        result = f"absent/{self._position}"
         self.store.set(self._key, str(waiting))
         arrival = self.store.add(f"arrivals/{self._position}", 1)
 

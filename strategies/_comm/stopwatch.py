@@ -93,7 +93,8 @@ class Stopwatch:
 
     def take(self) -> float:
         """Return :meth:`poll`, and subtract it."""
-        seconds, self._milliseconds = self.poll(), 0.0
+        seconds = self.poll()
+        self._milliseconds = 0.0
         return seconds
 
     def read(self) -> float:

@@ -47,7 +47,8 @@ class CommonModel(ABC):
     exchange: Collectives | None
 
     def __init__(self, buffers: ModuleBuffers) -> None:
-        self._named_buffers, self._has_buffers = buffers, bool(buffers())
+        self._named_buffers = buffers
+        self._has_buffers = bool(buffers())
         self.combines_weights = True  # that hooks have edited on all ranks
         self.adopts_buffers = True
         # This rank's values of the replaced tensors, while the common values are in place.
@@ -87,7 +88,8 @@ class CommonModel(ABC):
 
     def follow_new_buffers(self) -> None:
         """Combine the buffers that were registered since the last call too; all ranks call this together."""
-        buffers, exchange = self._named_buffers, self.exchange
+        buffers = self._named_buffers
+        exchange = self.exchange
         if self.is_closed or exchange is None or not isinstance(buffers, FollowedBuffers):
             return
         if buffers.adopt(exchange, self.roll_call if self.adopts_buffers else None, self._step):
@@ -125,7 +127,8 @@ class CommonModel(ABC):
     def swap_in(self) -> None:
         """Put the common values in place, unless they are there already."""
         if self._own is None and self.is_diverged:
-            self._own, self._placed = {}, {}
+            self._own = {}
+            self._placed = {}
             if self.reloads is not None:
                 self.reloads.note("own")
             self._load()
@@ -166,7 +169,9 @@ class CommonModel(ABC):
             if keeps_edits:
                 add_edit_(own, tensor, self._placed[tensor])
             copy_all_([tensor], [own])
-        self._own, self._placed, self._unedited = None, {}, None
+        self._own = None
+        self._placed = {}
+        self._unedited = None
 
     def watch_edits(self) -> None:
         """Note the checksums of the model; :meth:`combine_edits` acts from now until the next :meth:`swap_out`."""
@@ -197,7 +202,8 @@ class CommonModel(ABC):
 
     def restore_edits(self) -> None:
         """Undo :meth:`combine_edits`, so that hooks swap out what they swapped in."""
-        edited, self._edited = self._edited or {}, None
+        edited = self._edited or {}
+        self._edited = None
         copy_all_(list(edited), list(edited.values()))
 
     @contextmanager
@@ -217,7 +223,10 @@ class CommonModel(ABC):
             self._load()
         self.follow_new_buffers()
         self.combine_edits()
-        self._own, self._placed, self._edited, self.is_closed = None, {}, None, True
+        self._own = None
+        self._placed = {}
+        self._edited = None
+        self.is_closed = True
         self._unedited = None
 
     def close(self) -> None:

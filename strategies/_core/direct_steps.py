@@ -25,8 +25,11 @@ class DirectSteps:
     """
 
     def __init__(self, step: Step, trainer: Trainer) -> None:
-        self._step, self._method, self._module = step, step.method, trainer.lightning_module
-        self._is_in_batch, self._warnings = False, set[str]()
+        self._step = step
+        self._method = step.method
+        self._module = trainer.lightning_module
+        self._is_in_batch = False
+        self._warnings: set[str] = set()
         self._outer: Optimizer | None = None  # which is updating, and may call others
         self._begun: dict[OptimizerParameters, bool] = {}  # in this batch; true until counted here
         self._others: list[Optimizer] = []  # which have stepped without the phases
@@ -46,7 +49,8 @@ class DirectSteps:
             step.patches.wrap(scaler, "step", self._step_scaler)
 
     def _begin_batch(self) -> None:
-        self._is_in_batch, self._begun = True, {}
+        self._is_in_batch = True
+        self._begun = {}
 
     def _begin_step(self, replica: OptimizerParameters) -> None:
         if not self._is_foreign:
@@ -87,7 +91,8 @@ class DirectSteps:
             if replica not in self._begun:
                 self._begin(replica)
             self._step.call(Phase.UPDATE, replica)
-            self._outer, replica.is_shared = optimizer, False
+            self._outer = optimizer
+            replica.is_shared = False
 
     def _after_update(self, optimizer: Optimizer, *_: object) -> None:
         if not torch.compiler.is_compiling() and optimizer is self._outer:
@@ -96,7 +101,8 @@ class DirectSteps:
 
     def _begin(self, replica: OptimizerParameters) -> None:
         self._step.call(Phase.BEGIN, replica)
-        self._begun[replica], replica.loss = True, None
+        self._begun[replica] = True
+        replica.loss = None
         self._step.gradients_ready(replica, is_direct=True)
         self._step.before_update(replica)
 

@@ -36,16 +36,19 @@ class Evaluation:
     """
 
     def __init__(self, method: Family, layout: ReplicaLayout) -> None:
-        self.method, self.layout = method, layout
+        self.method = method
+        self.layout = layout
         self.is_active = self._has_warned = False
-        self._patches, self._final_traffic = Patches(), Traffic()
+        self._patches = Patches()
+        self._final_traffic = Traffic()
         self._validation: OpenValidation | None = None
         self.counts = PauseTraffic()
 
     def attach(self, trainer: Trainer) -> None:
         """Wrap the phases of a training."""
         self.detach()
-        self._module, loop = trainer.lightning_module, trainer.fit_loop.epoch_loop.val_loop
+        self._module = trainer.lightning_module
+        loop = trainer.fit_loop.epoch_loop.val_loop
         self._patches.wrap(loop, "run", self._validate)
         self._patches.wrap(loop, "on_run_start", self._run_start_hooks)
         self._patches.wrap(loop, "on_run_end", self._run_end_hooks)
@@ -98,10 +101,12 @@ class Evaluation:
         self, module: Module, checkpoint: Checkpoint, written: SavedWeights
     ) -> Checkpoint:
         """Return a checkpoint with this rank's own weights in place of the ``written`` common ones."""
-        common, own = self._common, {}
+        common = self._common
+        own = {}
         if common.is_diverged or self.is_active:
             # The optimizer's state may belong to the edited weights. A hook that replaces them has undone its edits.
-            has_failed, keeps_edits = self.method.has_failed_rank, written.is_intact
+            has_failed = self.method.has_failed_rank
+            keeps_edits = written.is_intact
             reloaded = set() if has_failed else common.find_reloaded()
             with common.own(keeps_edits=keeps_edits and not has_failed, reloaded=reloaded):
                 own = common.snapshot(module.state_dict())

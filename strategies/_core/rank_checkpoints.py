@@ -99,7 +99,8 @@ class RankCheckpoints:
 
     def begin(self) -> None:
         """Note that a run has connected its ranks, and may load a checkpoint next."""
-        self.is_awaited, self._started = True, time.time()
+        self.is_awaited = True
+        self._started = time.time()
         self._resumed_at = None
 
     def note_resume(self, checkpoint: Mapping[str, Any]) -> None:
@@ -126,7 +127,8 @@ class RankCheckpoints:
                 f"{filepath} was not overwritten: the run failed before its first step and has nothing to save."
             )
             return
-        exchange, layout = rank.exchange, rank.layout
+        exchange = rank.exchange
+        layout = rank.layout
         if exchange is None and layout.is_sharded and layout.ranks_per_replica > 1:
             rank_zero_warn(
                 f"{filepath} was not saved: a rank has failed, and no rank holds the whole sharded model. Resume from "
@@ -140,7 +142,8 @@ class RankCheckpoints:
             write_states(checkpoint, self.position.states())
             checkpoint, part = self._with_own_part(rank, checkpoint)
         checkpoint = self.written.with_replacements(checkpoint)
-        is_dumped, self.written = bool(self.written.state), SavedWeights({})
+        is_dumped = bool(self.written.state)
+        self.written = SavedWeights({})
         if exchange is None and rank.global_rank:
             return
         step = self.method.num_replica_steps
@@ -200,7 +203,8 @@ class RankCheckpoints:
 
     def _with_own_part(self, rank: Rank, checkpoint: Checkpoint) -> tuple[Checkpoint, Checkpoint]:
         """Return the common checkpoint, with the state that all replicas share, and the part of this rank."""
-        method, mine = self.method, self.method.rank_state(checkpoint)
+        method = self.method
+        mine = self.method.rank_state(checkpoint)
         pending = self._random_states
         assert rank.module is not None
         names = {id(param): name for name, param in rank.module.named_parameters()}
@@ -219,7 +223,8 @@ class RankCheckpoints:
         if rank.exchange and (substitutes := self.written.substitutes(common["state_dict"])):
             average = method.average_over_ranks(substitutes, rank.exchange)
             common["state_dict"] = {**common["state_dict"], **average}
-        part, is_folder = contents.rank_part(mine, state), method.save_distributed_checkpoint
+        part = contents.rank_part(mine, state)
+        is_folder = method.save_distributed_checkpoint
         if rank.exchange:
             part = without_objects(
                 part, rank.exchange, method.num_replica_steps, is_folder=is_folder
@@ -258,7 +263,8 @@ class RankCheckpoints:
         is_common: bool = False,
         resumes: bool = False,
     ) -> Checkpoint:
-        trainer, layout = attached_trainer(rank.module), rank.layout
+        trainer = attached_trainer(rank.module)
+        layout = rank.layout
         is_fit = trainer is not None and trainer.state.fn == TrainerFn.FITTING and not is_common
         edited: set[str] = set()
 
@@ -279,7 +285,8 @@ class RankCheckpoints:
                 mine = saved if trainer is None else contents.for_evaluation(saved, readers)
             return mine, contents.sharded_in(saved)
 
-        is_mapped, position = can_map(rank.io, path), None
+        is_mapped = can_map(rank.io, path)
+        position = None
         if is_distributed(path):
             folder = FolderReader(Path(path).expanduser(), weights_only)
             own = rank.global_rank // folder.layout.ranks_per_replica
@@ -310,7 +317,8 @@ class RankCheckpoints:
 
     def restore(self, trainer: Trainer, checkpoint: Mapping[str, Any]) -> None:
         """Restore the counts, random generators and state of the method, after the optimizers."""
-        state, method = checkpoint.get(KEY), self.method
+        state = checkpoint.get(KEY)
+        method = self.method
         if state is None or not method.replicas:
             return
         params = dict(trainer.lightning_module.named_parameters(remove_duplicate=False))
@@ -360,8 +368,9 @@ def _spool_for(rank: Rank, path: CheckpointPath, piece: Piece | None) -> Iterato
         yield None
         return
     remove_leftovers(file := Path(path).expanduser())
+    size = rank.world_size * tensor_bytes(piece)
     # Shards take space twice: as they arrive, and joined.
-    size, num_copies = rank.world_size * tensor_bytes(piece), 1 + rank.layout.is_sharded
+    num_copies = 2 if rank.layout.is_sharded else 1
     with closing(Spool(file)) as spool:
         yield spool if spool.is_worthwhile(size, num_copies) else None
 
@@ -373,7 +382,8 @@ def _weights(checkpoint: Mapping[str, Any]) -> dict[str, torch.Tensor]:
 
 def _piece(rank: Rank, common: Checkpoint, part: Checkpoint | None) -> Piece:
     """Return what no other rank stores."""
-    size, borrowed = rank.layout.ranks_per_replica, None
+    size = rank.layout.ranks_per_replica
+    borrowed = None
     if rank.global_rank % size and not rank.layout.is_sharded:
         assert rank.module is not None
         params = rank.module.named_parameters(remove_duplicate=False)

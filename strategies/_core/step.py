@@ -59,8 +59,10 @@ class Step:
     _has_run_hooks = False
 
     def __init__(self, method: Family) -> None:
-        self.method, self.patches = method, Patches()
-        self.scope, self.run_scope = ExitStack(), ExitStack()
+        self.method = method
+        self.patches = Patches()
+        self.scope = ExitStack()
+        self.run_scope = ExitStack()
         self.detach()
 
     def detach(self) -> None:
@@ -106,7 +108,8 @@ class Step:
         self, replica: OptimizerParameters, closure: Callable[[], Any], update: Callable[..., Any]
     ) -> Any:
         """Take a step. Lightning's ``update`` calls what it is given, then the hooks, and then the optimizer."""
-        num_calls, counts = count(), True
+        num_calls = count()
+        counts = True
 
         def until_hooks() -> Any:
             nonlocal counts
@@ -133,7 +136,9 @@ class Step:
     @torch.compiler.disable  # type: ignore[untyped-decorator]  # torch has no annotations here
     def gradients_ready(self, replica: OptimizerParameters, *, is_direct: bool = False) -> bool:
         """Let the method process the gradients, and tell whether the step counts."""
-        method, loads, self._is_judged = self.method, self.method.reloads, False
+        method = self.method
+        loads = self.method.reloads
+        self._is_judged = False
         self.is_direct = is_direct
         self._has_run_hooks = False
         self.call(Phase.GRADIENTS_READY, replica)
@@ -181,7 +186,8 @@ class Step:
     @torch.compiler.disable  # type: ignore[untyped-decorator]  # torch has no annotations here
     def after_update(self, replica: OptimizerParameters, *, counts: bool = True) -> None:
         """Count the step, and let the method communicate."""
-        method, loads = self.method, self.method.reloads
+        method = self.method
+        loads = self.method.reloads
         if counts:
             replica.step()
             self.call(Phase.AFTER_UPDATE, replica)

@@ -52,17 +52,22 @@ class StepClock:
     def __init__(
         self, trainer: Trainer, read: Callable[[], Traffic], payload: Payload | None
     ) -> None:
-        self._trainer, self._read, self.payload = trainer, read, payload
+        self._trainer = trainer
+        self._read = read
+        self.payload = payload
         self._begin: tuple[Traffic, int, Event] | None = None
         self._is_warm = False
         self._reset()
 
     def _reset(self) -> None:
-        self.traffic, self._num_batches = Traffic(), 0
+        self.traffic = Traffic()
+        self._num_batches = 0
         # Quiet batches send nothing, so their time includes no encoding.
-        self._num_quiet, self._has_quiet_steps = 0, False
+        self._num_quiet = 0
+        self._has_quiet_steps = False
         device = self._trainer.strategy.root_device
-        self._all, self._quiet = Stopwatch.of(device), Stopwatch.of(device)
+        self._all = Stopwatch.of(device)
+        self._quiet = Stopwatch.of(device)
 
     def begin_batch(self) -> None:
         """End the previous batch, and time the next."""
@@ -74,9 +79,12 @@ class StepClock:
 
     def pause(self) -> tuple[Traffic, int, Event]:
         """Stop until the next batch begins; return the counts, the step and the time."""
-        counts, step, end = now = self._read(), self._trainer.global_step, self._all.mark()
+        counts = self._read()
+        step = self._trainer.global_step
+        end = self._all.mark()
         if self._begin is not None:
-            (before, first_step, begin), self._begin = self._begin, None
+            before, first_step, begin = self._begin
+            self._begin = None
             new = counts - before
             new.num_steps = int(step > first_step)
             self.traffic += new
@@ -86,12 +94,14 @@ class StepClock:
                 self._quiet.add(begin, end)
                 self._num_quiet += 1
                 self._has_quiet_steps |= bool(new.num_steps)
-        return now
+        return counts, step, end
 
     def times(self) -> StepTimes:
         """Return the means, which wait for the device."""
-        traffic, seconds = self.traffic, self._all.read()
-        compute, quiet = seconds - traffic.seconds, self._quiet.read()
+        traffic = self.traffic
+        seconds = self._all.read()
+        compute = seconds - traffic.seconds
+        quiet = self._quiet.read()
         if self._has_quiet_steps:
             compute = min(compute, quiet * self._num_batches / self._num_quiet)
         totals = seconds, traffic.seconds, compute, traffic.num_bytes

@@ -75,10 +75,13 @@ class TrafficLog:
         self, method: Family, trainer: Trainer, is_sharded: bool, pauses: PauseTraffic
     ) -> None:
         self.pauses = pauses
-        self.method, self.trainer, self.is_sharded = method, trainer, is_sharded
+        self.method = method
+        self.trainer = trainer
+        self.is_sharded = is_sharded
         self.exchange = exchange = method.exchange
         self.size = exchange.inside.num_ranks if exchange and exchange.inside else 1  # of a replica
-        self._logged, self.payload = Traffic(), Payload(Module())
+        self._logged = Traffic()
+        self.payload = Payload(Module())
         self._last_batch = -1
         self._resumed_at: list[int] = []  # steps of each optimizer before this run
         self._gradient_bytes = 0  # of all steps of this run, to compare with DDP
@@ -92,7 +95,8 @@ class TrafficLog:
 
     def introduction(self, how: MessageLike) -> MessageLike:
         """Return the start message around the method's description, and count from here."""
-        method, exchange = self.method, self.exchange
+        method = self.method
+        exchange = self.exchange
         self._resumed_at = [replica.num_steps for replica in method.replicas]
         self._gradient_bytes = 0
         if any(is_lazy(tensor) for replica in method.replicas for tensor in replica.tensors):
@@ -102,7 +106,8 @@ class TrafficLog:
         if exchange is None:
             what = "1 rank, nothing to exchange" + detail(f", {size} of {method.exchanged}")
             return what + (how and ", " + how)
-        ranks, count = f"{exchange.num_ranks} ranks", exchange.num_ranks // self.size
+        ranks = f"{exchange.num_ranks} ranks"
+        count = exchange.num_ranks // self.size
         if self.size > 1:
             ranks += f" in {count} replica{'s' * (count > 1)} of {self.size}{', sharded' * self.is_sharded}"
         logs = detail(f"; logs {method.logs} ({logger_names(self.trainer)})")
@@ -114,7 +119,8 @@ class TrafficLog:
         self._gradient_bytes += replica.num_bytes
         for param in self.payload.count(replica.tensors) if self.payload.sparse else ():
             self._gradient_bytes -= param.numel() * max(4, param.itemsize)
-        trainer, traffic = self.trainer, self.method.traffic or Traffic()
+        trainer = self.trainer
+        traffic = self.method.traffic or Traffic()
         batch = num_stepped_batches(trainer)
         # In manual optimization several optimizers may step in one batch, which counts once.
         if batch == self._last_batch:
@@ -151,12 +157,17 @@ class TrafficLog:
 
     def record(self, num_replicas: int) -> None:
         """Store the inputs of ``lightning-sgd plan``, with a lower bound of the bandwidth."""
-        method, clock, trainer = self.method, self.method.step_clock, self.trainer
+        method = self.method
+        clock = self.method.step_clock
+        trainer = self.trainer
         if clock is None or clock.traffic.num_steps < ENOUGH_STEPS:
             return
-        times, num_ranks, num_nodes = clock.times(), trainer.world_size, trainer.num_nodes
+        times = clock.times()
+        num_ranks = trainer.world_size
+        num_nodes = trainer.num_nodes
         if method.replicas_are_jobs:
-            num_ranks, num_nodes = num_replicas * num_ranks, num_replicas
+            num_ranks = num_replicas * num_ranks
+            num_nodes = num_replicas
         run = clock.describe_run(times.compute, num_ranks, num_nodes)
         if seconds := times.seconds if method.overlaps_exchanges else times.waiting:
             run["min_bandwidth"] = 8 * self.size * times.num_bytes / seconds

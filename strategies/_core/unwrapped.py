@@ -115,10 +115,13 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         super().__init__(
             process_group_backend=process_group_backend, timeout=timeout, start_method=start_method
         )
-        self.initial_weights, self.ranks_per_replica = initial_weights, ranks_per_replica
+        self.initial_weights = initial_weights
+        self.ranks_per_replica = ranks_per_replica
         self.sigterm_every_n_batches = sigterm_every_n_batches
-        self._layout, self._checkpoints = ReplicaLayout(timeout), RankCheckpoints(self)
-        self._evaluation, self._grace_period = Evaluation(self, self._layout), GracePeriod()
+        self._layout = ReplicaLayout(timeout)
+        self._checkpoints = RankCheckpoints(self)
+        self._evaluation = Evaluation(self, self._layout)
+        self._grace_period = GracePeriod()
         self._loaders = FailedLoaders()
         self._result_store = ResultStore()
 
@@ -130,7 +133,8 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
 
     def _set_checkpoint_format(self, is_distributed: bool) -> None:
         expect_switch(is_distributed, "save_distributed_checkpoint")
-        self.save_distributed_checkpoint, self._has_checkpoint_formats = is_distributed, True
+        self.save_distributed_checkpoint = is_distributed
+        self._has_checkpoint_formats = True
 
     @abstractmethod
     def make_common_model(self) -> CommonModel:
@@ -179,7 +183,8 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         """Create the collectives, and with them process groups."""
         in_background = self.in_background and not self._needs_peers
         is_split = self._needs_peers or self._replica_size > 1
-        group, device = dist.group.WORLD if is_split else None, self.root_device
+        group = dist.group.WORLD if is_split else None
+        device = self.root_device
         return FiniteMeans(self._timeout, group=group, in_background=in_background, device=device)
 
     @property
@@ -217,7 +222,8 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
     def configure_ddp(self) -> None:
         """Give all ranks the same weights; the module is not wrapped."""
         if self.exchange is not None:
-            restored, verify = self._checkpoints.restored, self.initial_weights == "verify"
+            restored = self._checkpoints.restored
+            verify = self.initial_weights == "verify"
             agreement.start_equal(self.exchange, self._module, restored, verify=verify)
 
     def setup_distributed(self) -> None:
@@ -251,7 +257,8 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
 
     def setup(self, trainer: Trainer) -> None:
         """Create process groups and prepare the training."""
-        module, takes_shards = self._module, self._takes_shards
+        module = self._module
+        takes_shards = self._takes_shards
         self._checkpoints.expect_none(trainer)
         check_data_loader(trainer)
         materialize(module, self.root_device)
@@ -309,7 +316,8 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         trainable = [tensor for replica in self.replicas for tensor in replica.tensors]
         assert self.common_model is not None
         # Collectives depend on the hooks, and callbacks may differ by rank. The verification is the barrier.
-        roll_call, count = self.common_model.roll_call, len(user_hooks(self._trainer, STEP_HOOKS))
+        roll_call = self.common_model.roll_call
+        count = len(user_hooks(self._trainer, STEP_HOOKS))
         if roll_call is not None:
             roll_call.store.add("hooks", count)
         agreement.verify_trainable(self.exchange, self._module, trainable)
@@ -339,7 +347,8 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         was_sharded, layout.is_sharded = layout.is_sharded, has_shards(self._module)
         is_valid = self.exchange is not None and self.exchange.is_valid
         if self.world_size > 1 and not (is_valid and was_sharded == layout.is_sharded):
-            self.exchange, layout.inside = self.make_exchange(), None
+            self.exchange = self.make_exchange()
+            layout.inside = None
             if self._needs_peers or self._replica_size > 1:
                 layout.split(self.exchange, self._replica_size, self.root_device, self._make_peers)
 
@@ -436,7 +445,8 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
 
     def _begin_anew(self) -> None:
         """Continue from the common model with another number of optimizers, as a further ``fit`` would."""
-        kept, traffic = (self.shared_stop, self._traffic_log), self.traffic
+        kept = (self.shared_stop, self._traffic_log)
+        traffic = self.traffic
         num_steps = max(replica.num_steps for replica in self.replicas)
         self._layout.reshard(self._module)
         self.finish_without_steps()
@@ -503,7 +513,8 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         given = held if params is None else [params] if isinstance(params, Tensor) else list(params)
         if self.reloads is not None:
             is_known = {*held, *self._module.parameters()}.issuperset(given)
-            got, remedy = Words("other objects"), "Pass `layer.parameters()`, or nothing for all."
+            got = Words("other objects")
+            remedy = "Pass `layer.parameters()`, or nothing for all."
             expect(is_known, "params", "parameters of the module", got, remedy)
             self.reloads.marked += given
 
@@ -639,10 +650,13 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
 
     @property
     def _rank(self) -> Rank:
-        module, layout, device = self.lightning_module, Layout(), torch.device("cpu")
+        module = self.lightning_module
+        layout = Layout()
+        device = torch.device("cpu")
         if module is not None:
             self._layout.reshard(module)
-            layout, device = Layout(self._replica_size, has_shards(module)), self.root_device
+            layout = Layout(self._replica_size, has_shards(module))
+            device = self.root_device
         exchange = self.exchange if self.is_connected else None
         place = self.global_rank, self.world_size
         return Rank(*place, layout, exchange, module, device, self.checkpoint_io)

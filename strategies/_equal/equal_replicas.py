@@ -67,8 +67,13 @@ class AgreedBuffers(CommonModel):
         parameters: Sequence[Tensor],
     ) -> None:
         super().__init__(buffers)
-        self.exchange, self.rule, self.step, self.parameters = exchange, rule, step, parameters
-        self.buffers, self._is_diverged, self.combines_weights = buffers, False, False
+        self.exchange = exchange
+        self.rule = rule
+        self.step = step
+        self.parameters = parameters
+        self.buffers = buffers
+        self._is_diverged = False
+        self.combines_weights = False
         self.named_ranks: set[int] = set()
 
     @property

@@ -50,7 +50,8 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
         expect_one_of(workers, Workers, "workers", "The default is 'rank'.")
         self.workers = workers
         self._replicas: list[GradientReplica] = []
-        self._num_skipped, self._num_backwards = 0, 0
+        self._num_skipped = 0
+        self._num_backwards = 0
         self._scale: float | None = None
 
     # Hooks of a subclass.
@@ -168,7 +169,9 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
         ]
         for replica in self._replicas:
             replica.on_change.append(self._carry_over)
-        self._num_skipped, self._num_backwards, self._scale = 0, 0, None
+        self._num_skipped = 0
+        self._num_backwards = 0
+        self._scale = None
         super().begin()
 
     def on_train_start(self) -> None:
@@ -221,7 +224,8 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
         replica = self._replicas[replica.index]
         if self.workers == "rank":
             is_absent = 0 < self._num_backwards == self._num_skipped
-            self._num_skipped, self._num_backwards = 0, 0
+            self._num_skipped = 0
+            self._num_backwards = 0
             if self.exchange is None and self.is_identity_on_one_rank:
                 return
             replica.pack(self.finish_gradient(replica, 1 / self._loss_scale()), absent=is_absent)

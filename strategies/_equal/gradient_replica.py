@@ -38,7 +38,9 @@ class GradientReplica(OptimizerParameters):
         inside: ReplicaGroup | None = None,
     ) -> None:
         super().__init__(index, optimizer)
-        self.num_shards, self.names, self.count_buckets = num_shards, names, count_buckets
+        self.num_shards = num_shards
+        self.names = names
+        self.count_buckets = count_buckets
         self.inside = inside
         self._is_absent: list[bool] = []  # by row
         self._gradients: FlatGradients | None = None
@@ -83,7 +85,8 @@ class GradientReplica(OptimizerParameters):
 
     def clear(self) -> None:
         """Start the next step without rows."""
-        self._is_absent, gradients = [], self.gradients
+        self._is_absent = []
+        gradients = self.gradients
         gradients.clear()
         gradients.rows[0, gradients.numel :].zero_()  # it has received what other ranks sent
 
@@ -96,10 +99,12 @@ class GradientReplica(OptimizerParameters):
         """Average the packed rows over the ranks of the replica; a row that one of them lacks is absent."""
         if self.inside is None:
             return
-        gradients, num_rows = self.gradients, len(self._is_absent)
+        gradients = self.gradients
+        num_rows = len(self._is_absent)
         same = short_hash(f"{self.layout} {num_rows}".encode())
         flags = self.inside.any_of([*self._is_absent, *gradients.used], self.num_steps, same)
-        self._is_absent, gradients.used = flags[:num_rows], flags[num_rows:]
+        self._is_absent = flags[:num_rows]
+        gradients.used = flags[num_rows:]
         self.inside.mean_([gradients.rows[:num_rows]], Purpose.GRADIENTS, self.num_steps)
 
     def own_slice(self, values: Tensor, dim: int = -1) -> Tensor:
@@ -121,7 +126,8 @@ class GradientReplica(OptimizerParameters):
     def release(self) -> None:
         """Free the rows until they are needed again."""
         super().release()
-        self._gradients, self._columns = None, None
+        self._gradients = None
+        self._columns = None
 
     def scatter(self, exchange: AllToAll, rows: Tensor) -> tuple[Tensor, list[list[int]]]:
         """Send to each rank its shard of this rank's rows; on a device, :meth:`AllToAll.read` must follow.
@@ -204,7 +210,8 @@ class GradientReplica(OptimizerParameters):
         )
         rows = gathered[:, : row.nbytes].view(row.dtype)
         flags = gathered[:, row.nbytes : row.nbytes + len(notes)] != 0
-        rows[missing], flags[missing] = torch.nan, False
+        rows[missing] = torch.nan
+        flags[missing] = False
         return rows.to(row.device), flags[:, :-1], flags[:, -1].int().tolist()
 
     def gather(self, exchange: AllToAll, shard: Tensor, *, keeps_rows: bool = True) -> Tensor:

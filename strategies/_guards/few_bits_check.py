@@ -25,7 +25,8 @@ class FewBitsCheck:
     """Compares samples of one fragment in consecutive rounds, on rank 0. Each warning comes once."""
 
     def __init__(self, module: nn.Module, compression: str) -> None:
-        self._module, self._subject = module, f"Rounds with compression='{compression}'"
+        self._module = module
+        self._subject = f"Rounds with compression='{compression}'"
         self._began_at_zero: dict[Tensor, bool] = {}
         self._has_warned: set[str] = set()
 
@@ -34,10 +35,13 @@ class FewBitsCheck:
         new = [x for x in tensors if x not in self._began_at_zero]
         found = to_host([elements(x).any() for x in new])
         self._began_at_zero |= {x: not is_set for x, is_set in zip(new, found, strict=True)}
-        self._tensors, self._indices = tensors, list[Tensor]()
+        self._tensors = tensors
+        self._indices: list[Tensor] = []
         self._last: tuple[_Array, _Array] | None = None
         self._records: list[float] = []
-        self._lengths, self._squares, self._largest_lr = [0.0] * 5, 0.0, 1e-30
+        self._lengths = [0.0] * 5
+        self._squares = 0.0
+        self._largest_lr = 1e-30
         self._trail = self._num_returns = np.zeros(1, np.float32)
 
     def sample(self, own: FlatBuffers, origin: FlatBuffers, lr: object) -> list[Tensor]:
@@ -65,7 +69,8 @@ class FewBitsCheck:
         for dtype in {x.dtype for x in self._params if x.itemsize < 4}:  # as the parameters got it
             rows = [x.dtype == dtype for x in self._params]
             origin[rows] = torch.from_numpy(origin[rows]).to(dtype).float().numpy()
-        (ended, began), self._last = self._last or (origin, origin), (own, origin)
+        ended, began = self._last or (origin, origin)
+        self._last = (own, origin)
         moved = (origin - began) / self._largest_lr  # a warm-up is no growth
         self._check_growth(np.where(np.isfinite(moved) & self._is_distinct, moved, 0))
         self._check_constraints(began, ended, origin, own)
@@ -92,7 +97,9 @@ class FewBitsCheck:
         self._began_at_zero.update(zip(self._params, was_zero, strict=True))
         lost = (ended == 0) & (origin != 0) & self._is_distinct
         lost &= (began != 0) | ~was_zero[:, None]
-        low, high, zero = own.min(axis=1), own.max(axis=1), np.zeros_like(own[:, 0])
+        low = own.min(axis=1)
+        high = own.max(axis=1)
+        zero = np.zeros_like(own[:, 0])
         values = np.stack([low, high, zero])  # a bound is the same in every round
         is_beyond = np.stack([origin < low[:, None], origin > high[:, None], lost])
         counts = (is_beyond & (own == values[..., None]) & self._is_distinct).sum(axis=2)

@@ -35,7 +35,8 @@ class MasterWeightCheck:
     """
 
     def __init__(self, name: str, *, combines_state: bool) -> None:
-        self.name, self.combines_state = name, combines_state
+        self.name = name
+        self.combines_state = combines_state
         self._samples: list[Tensor] = []
 
     def compare(self, replica: OptimizerParameters) -> bool:
@@ -45,7 +46,8 @@ class MasterWeightCheck:
         stepped = [x for x in replica.tensors if x.grad is not None and elements(x).numel()]
         if not stepped:
             return False
-        param, sample = stepped[-1], _sample(stepped[-1]).clone()
+        param = stepped[-1]
+        sample = _sample(stepped[-1]).clone()
         has_copy = any(
             x is not param and x.shape == param.shape and _sample(x).to(sample).equal(sample)
             for x in self._tensors(replica.optimizer)
@@ -80,7 +82,8 @@ class _Messages(Watcher):
 
     def __init__(self, params: Sequence[Tensor], counts: Counter[str]) -> None:
         super().__init__()
-        self.counts, self._storages = counts, {x.untyped_storage() for x in params}
+        self.counts = counts
+        self._storages = {x.untyped_storage() for x in params}
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         for x in filter(is_plain, tree_leaves(args) if "c10d" in func.namespace else ()):
@@ -103,8 +106,12 @@ class SharedUpdateCheck:
     def __init__(
         self, name: str, exchange: Collectives, scope: ExitStack, first_step: int = 0
     ) -> None:
-        self.name, self.exchange, self.first_step = name, exchange, first_step
-        self._scope, self._num_left, self._has_communicated = scope, MAX_STEPS, False
+        self.name = name
+        self.exchange = exchange
+        self.first_step = first_step
+        self._scope = scope
+        self._num_left = MAX_STEPS
+        self._has_communicated = False
         self._counts: Counter[str] | None = None  # after a first such step
         self._before: list[int] | None = None
 
@@ -129,14 +136,18 @@ class SharedUpdateCheck:
         return not self._num_left
 
     def _compare(self, replica: OptimizerParameters, before: list[int]) -> None:
-        exchange, params, step = self.exchange, replica.tensors, replica.num_steps
+        exchange = self.exchange
+        params = replica.tensors
+        step = replica.num_steps
         moved = [a != b for a, b in zip(before, checksums(params), strict=True)]
-        mine, self._before = [self._has_communicated, *moved], None
+        mine = [self._has_communicated, *moved]
+        self._before = None
         has_communicated, *moved = exchange.anywhere(mine, step)
         self._num_left -= 1
         if not (params := list(compress(params, moved))):
             return
-        self._num_left, counts = 0, self._counts
+        self._num_left = 0
+        counts = self._counts
         if not has_communicated:
             return
         gradients = [x.new_zeros(1) if x.grad is None else x.grad for x in params]
@@ -146,7 +157,8 @@ class SharedUpdateCheck:
         if sum(x.numel() for x in shared) <= half:
             return
         if counts is None:  # a first step may only decay the weights
-            self._num_left, self._counts = MAX_STEPS, Counter()
+            self._num_left = MAX_STEPS
+            self._counts = Counter()
             return
         name = type(replica.optimizer).__name__
         mine = [counts["weights"] > half, counts["others"] > half or not counts]

@@ -33,7 +33,8 @@ class Sample(NamedTuple):
 
     def matrix(self, parts: Sequence[Tensor]) -> Tensor:
         """Arrange the parts, once on the CPU, in one row of bits per parameter and a last one for the checksum."""
-        zeros, half = torch.zeros(WIDTH, dtype=torch.float64, device="cpu"), len(parts) // 2
+        zeros = torch.zeros(WIDTH, dtype=torch.float64, device="cpu")
+        half = len(parts) // 2
         joined = torch.cat([*parts[:half], sum(parts[half:], zeros), zeros])
         return (joined[self.columns] + 0.0).view(torch.int64)  # −0 must have the hash of 0
 
@@ -54,7 +55,8 @@ class Sampler:
     def take(self) -> Sample:
         """Return a sample on the devices."""
         if (addresses := _addresses(self.params)) != self.addresses:
-            self.addresses, tensors = addresses, list(map(_readable, self.params))
+            self.addresses = addresses
+            tensors = list(map(_readable, self.params))
             groups = [list(each) for _, each in groupby(tensors, lambda x: (x.device, x.dtype))]
             self._views = [list(map(_middle, group)) for group in groups]
             self._lines = list(map(_lines, groups))
@@ -75,7 +77,8 @@ class LineChecksums:
 
     def of(self, params: list[Tensor]) -> list[Tensor]:
         if (addresses := _addresses(params)) != self._addresses:
-            self._addresses, lines = addresses, (_line(_readable(x)) for x in params)
+            self._addresses = addresses
+            lines = (_line(_readable(x)) for x in params)
             self._lines = [x.view(getattr(torch, f"int{8 * x.itemsize}")) for x in lines]
         return [x.sum() for x in self._lines]
 
@@ -150,7 +153,8 @@ class History:
     def add_step(self, key: int, trace: list[Tensor], *, is_new_batch: bool) -> None:
         """Add the weights from which a step starts."""
         is_return = self.is_return(key, trace, is_new_batch=is_new_batch)
-        self.has_returned, self.is_back = self.has_returned or is_return, False
+        self.has_returned = self.has_returned or is_return
+        self.is_back = False
         self.previous = key if is_new_batch or is_return else self.previous
         self.remember(key)
 

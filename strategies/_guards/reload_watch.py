@@ -67,8 +67,11 @@ class ReloadWatch:
         *,
         warns_after: float = math.inf,
     ) -> None:
-        self._module, self._replicas, self._warns_after = module, replicas, warns_after
-        self._exchange, self._roll_call = exchange, roll_call
+        self._module = module
+        self._replicas = replicas
+        self._warns_after = warns_after
+        self._exchange = exchange
+        self._roll_call = roll_call
         self._is_alone = exchange is None or exchange.peers.num_ranks == 1
         self._removers: list[Callable[[], None]] = []
         self._checksums = LineChecksums()
@@ -89,7 +92,8 @@ class ReloadWatch:
 
     def _follow(self, *_: object) -> None:
         """Sample the parameters that have become trainable too."""
-        known, trained = {x for each in self._samplers for x in each.params}, set(self._trained)
+        known = {x for each in self._samplers for x in each.params}
+        trained = set(self._trained)
         new = Sampler(
             x for x in self._params if x not in known and (x.requires_grad or x in trained)
         )
@@ -133,7 +137,8 @@ class ReloadWatch:
         return self._decode(samples, iter(to_host([x for each in samples for x in each.parts])))
 
     def _read(self) -> None:
-        history, unread, self._unread = self._history, self._unread, []
+        history = self._history
+        unread, self._unread = self._unread, []
         flat = (chain(*(x.parts for x in samples), trace) for samples, trace, _ in unread)
         parts = iter(to_host(list(chain(*flat))))
         for samples, trace, is_new_batch in unread:
@@ -154,15 +159,19 @@ class ReloadWatch:
 
     def before_update(self, replica: OptimizerParameters, *, is_quiet: bool) -> list[Tensor]:
         """Judge the weights from which the optimizer steps; a roll call must follow if it ``is_quiet``."""
-        history, earlier = self._history, list(self._history.recent.values())
-        trace, witness = self._traced(), self._witness
+        history = self._history
+        earlier = list(self._history.recent.values())
+        trace = self._traced()
+        witness = self._witness
         self._unread.append(([x.take() for x in self._samplers], trace, self._is_new_batch))
         stepped = (x for x in reversed(replica.tensors) if x.grad is not None)
         # A weight rather than its bias, whose few elements may return by chance.
         self._witness = sorted(islice(stepped, 2), key=torch.numel)[-1:] or replica.tensors[-1:]
-        is_same, self._is_new_batch = same_tensors(witness, self._witness), False
+        is_same = same_tensors(witness, self._witness)
+        self._is_new_batch = False
         self._trace = trace[-1:] if is_same else self._checksums.of(self._witness)
-        is_written, self._had_load = self._stamp != self._versions(), bool(history.loaded)
+        is_written = self._stamp != self._versions()
+        self._had_load = bool(history.loaded)
         # A write in every step must not make the host wait in every step.
         is_due = self._had_load or (is_written and not self._was_written)
         if all(x.is_cpu for x in self._trace):
@@ -172,7 +181,9 @@ class ReloadWatch:
         self._was_written = is_written
         new = self._new(history.loaded, history.recent["step"], earlier) if self._had_load else {}
         found = self._agree(history.has_returned, self.marked, new, is_quiet=is_quiet)
-        history.has_returned, history.loaded, self.marked = False, [], []
+        history.has_returned = False
+        history.loaded = []
+        self.marked = []
         return found
 
     def before_round(self, *, samples: bool) -> list[Tensor]:
@@ -184,7 +195,8 @@ class ReloadWatch:
 
     def after_step(self) -> None:
         """Note where the step and its round have left the weights."""
-        self._trace[1:], self._stamp = self._checksums.of(self._witness), self._versions()
+        self._trace[1:] = self._checksums.of(self._witness)
+        self._stamp = self._versions()
         for kind in "own", "common":
             self._history.recent.pop(kind, None)
         # A load may recur, to restore these weights after a perturbation.
@@ -193,13 +205,15 @@ class ReloadWatch:
 
     def peek(self, *, is_in_step: bool = False) -> list[Tensor]:
         """Judge the present weights, which hooks may still change; in a step, only if they have been written."""
-        history, trace = self._history, self._traced()
+        history = self._history
+        trace = self._traced()
         is_kept = not history.loaded and all(
             not trace[-1].is_cpu or x == trace[-1] for x in trace[1:2]
         )
         if is_in_step and is_kept and (self._was_written or self._stamp == self._versions()):
             return self._agree(history.has_returned, self.marked, is_quiet=True)
-        (key, rows), is_new_batch = self._now(), self._is_new_batch or not is_in_step
+        key, rows = self._now()
+        is_new_batch = self._is_new_batch or not is_in_step
         is_back = history.is_return(key, to_host(trace), is_new_batch=is_new_batch)
         new = self._new(history.loaded, rows, list(history.recent.values()))
         return self._agree(is_back or history.has_returned, self.marked, new)
@@ -226,7 +240,8 @@ class ReloadWatch:
         is_over_common: bool = False,
         is_quiet: bool = False,
     ) -> list[Tensor]:
-        exchange, roll_call = self._exchange, self._roll_call
+        exchange = self._exchange
+        roll_call = self._roll_call
         new = new if new and any(new.values()) else {}
         # Equal replicas stay equal under any edit, such as that of Lookahead.
         if (
@@ -249,7 +264,9 @@ class ReloadWatch:
         loaded = self._everywhere(new) - found
         same = [x for x in trained if x in loaded]
         if same and exchange is not None:
-            step, own, rows = self._replicas[0].num_steps, self._history.recent["own"], self._rows()
+            step = self._replicas[0].num_steps
+            own = self._history.recent["own"]
+            rows = self._rows()
             were_equal = exchange.peers.equal([fingerprint([own[rows[x]]]) for x in same], step)
             loaded -= set(differing := exchange.differing(same, step))
             telling = loaded if is_over_common else loaded - set(compress(same, were_equal))
@@ -270,7 +287,8 @@ class ReloadWatch:
 
     def _everywhere(self, params: Iterable[Tensor]) -> set[Tensor]:
         """Return the trainable parameters that all ranks pass."""
-        mine, trained = set(params), self._trained
+        mine = set(params)
+        trained = self._trained
         lacks = [x not in mine for x in trained]
         if self._exchange is not None:
             lacks = self._exchange.anywhere(lacks, self._replicas[0].num_steps)
@@ -292,7 +310,8 @@ class ReloadWatch:
 
     def over_common(self) -> list[Tensor]:
         """Judge what hooks have written over the common model."""
-        history, (key, rows) = self._history, self._now()
+        history = self._history
+        key, rows = self._now()
         placed, num_loaded, num_marked = self._placed
         is_back = history.seen.get(key, math.inf) <= history.seen.get(history.previous or 0, -1)
         history.is_back = is_back and not rows.equal(placed)
@@ -307,7 +326,8 @@ class ReloadWatch:
             state = self._history.state_dict() | self._positions()
             _EARLIER[self._module] = {key: state[key] for key in ("seen", "offset", "groups")}
         self._exchange = self._roll_call = None
-        self._checksums, self._is_alone = LineChecksums(), True
+        self._checksums = LineChecksums()
+        self._is_alone = True
         self._samplers = [Sampler(each.params) for each in self._samplers]
         self._listen([])
 
@@ -326,15 +346,18 @@ class ReloadWatch:
         self, state: dict[str, Any], edited: Sequence[Tensor] | None = None
     ) -> None:
         """Restore :meth:`state_dict`; a collective if the parameters that were ``edited`` in a checkpoint are given."""
-        params, self._history = self._params, History.from_state_dict(state)
+        params = self._params
+        self._history = History.from_state_dict(state)
         # 0.5.0 sampled all parameters.
         groups = state.get("groups", [range(len(params))] if state else [])
         lists = state.get("marked", ()), state.get("witness", ()), *groups
         self.marked, self._witness, *groups = (
             [params[i] for i in x if i < len(params)] for x in lists
         )
-        self._samplers, self._trace = list(map(Sampler, groups)), list(state.get("trace", ()))
-        self._unread, self._stamp = [], None
+        self._samplers = list(map(Sampler, groups))
+        self._trace = list(state.get("trace", ()))
+        self._unread = []
+        self._stamp = None
         self._follow()
         if edited is not None:
             if edited and self._now()[1].equal(self._history.recent.get("own", torch.empty(0))):

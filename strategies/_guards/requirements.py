@@ -78,7 +78,8 @@ def expect_waiting_times(timeout: timedelta, sigterm_every_n_batches: int | None
 def refuse_sync_batchnorm(strategy: DDPStrategy, module: torch.nn.Module, why: str) -> None:
     """Raise if layers would exchange their batch statistics."""
     norms = [part for part in module.modules() if isinstance(part, _BatchNorm)]
-    expected, remedy = f"False with {type(strategy).__name__}", f"Remove it from the Trainer. {why}"
+    expected = f"False with {type(strategy).__name__}"
+    remedy = f"Remove it from the Trainer. {why}"
     expect(not (norms and syncs_batchnorm(strategy)), "sync_batchnorm", expected, True, remedy)
     is_local = not any(isinstance(norm, SyncBatchNorm) for norm in norms)
     remedy = f"Remove `convert_sync_batchnorm`, or use plain batch norm layers. {why}"

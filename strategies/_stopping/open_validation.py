@@ -39,7 +39,8 @@ class OpenValidation:
     """Remembers what a validation changes: the RNG states, Lightning's counters, and weights that hooks swap in."""
 
     def __init__(self, trainer: Trainer) -> None:
-        self.trainer, self._swaps = trainer, list[Swap]()
+        self.trainer = trainer
+        self._swaps: list[Swap] = []
         self._random_states = random_states(trainer.strategy.root_device)
 
     def run_start_hooks(self, run: Callable[[], None]) -> None:
@@ -66,7 +67,8 @@ class OpenValidation:
     @contextmanager
     def undone(self) -> Iterator[None]:
         """Undo the validation for a block. After an exception it stays undone, for the checkpoint that follows."""
-        trainer, device = self.trainer, self.trainer.strategy.root_device
+        trainer = self.trainer
+        device = self.trainer.strategy.root_device
         states = random_states(device)
         called = [(swap.owner, hook) for swap in self._swaps[::-1] for hook in self._undo(swap)]
         set_random_states(self._random_states, device)

@@ -80,7 +80,8 @@ class SharedStop:
         loaders: FailedLoaders,
         signals: SignalNotes,
     ) -> None:
-        self.trainer, self.exchange = trainer, exchange
+        self.trainer = trainer
+        self.exchange = exchange
         self.is_agreed = self._was_requeued = False
         self._signals = signals
         self._notes = signals.notes
@@ -88,7 +89,8 @@ class SharedStop:
         self._num_unstepped = 0  # batches since the last step
         self._loaders = loaders
         self._is_fetching = False
-        self._patches, self._pace = Patches(), Pace(exchange, interval)
+        self._patches = Patches()
+        self._pace = Pace(exchange, interval)
         self._patches.replace(trainer.fit_loop.epoch_loop, SIGTERM_HOOK, self.check)
         self._agreement = None if interval == 0 else StopAgreement(exchange, self._is_wanted)
         if self._agreement is not None:
@@ -148,7 +150,8 @@ class SharedStop:
 
     def begin_step(self, *_: object) -> None:
         """Count an optimizer step, before anything in it communicates."""
-        self._num_unstepped, self._pace.num_steps = 0, self._pace.num_steps + 1
+        self._num_unstepped = 0
+        self._pace.num_steps = self._pace.num_steps + 1
         if self._agreement is not None:
             self._agreement.advance(STEP)
 
@@ -161,7 +164,8 @@ class SharedStop:
         """
         if self._agreement is None:
             return
-        trainer, step = self.trainer, self.trainer.global_step
+        trainer = self.trainer
+        step = self.trainer.global_step
         self._pace.wait(step, if_due=True)
         # Lightning does not save accumulated gradients, so a step is finished unless that takes long.
         if trainer.lightning_module.automatic_optimization:
@@ -255,7 +259,8 @@ class SharedStop:
         return postponed
 
     def _announce_stop(self, reason: str, notes: list[bool]) -> None:
-        self.is_agreed, trainer = True, self.trainer
+        self.is_agreed = True
+        trainer = self.trainer
         outlive_children(trainer.strategy)
         text = f"{reason}; all {self.exchange.num_ranks} stop after step {trainer.global_step}."
         if self._num_unstepped:

@@ -14,13 +14,16 @@ from lightning_sgd.strategies._comm.failures import raise_stray
 from lightning_sgd.strategies._comm.groups import ABORT_SECONDS, num_collectives
 from lightning_sgd.strategies._comm.in_flight import ThreadedWork, all_reduce_on_tree
 
-PAUSE, STEP, END = 2**20, 2**30, 2**61
+PAUSE = 2**20
+STEP = 2**30
+END = 2**61
 """Strides of a position: a validation or checkpoint, an optimizer step, the end of training.
 
 A validation batch adds one. A training batch adds one before it is loaded, and one after.
 """
 
-POLL_SECONDS, MAX_POLLS_PER_SECOND = 0.02, 2000
+POLL_SECONDS = 0.02
+MAX_POLLS_PER_SECOND = 2000
 """The shortest pause between a rank's requests to the store, and the most that all ranks make together."""
 
 RECONNECT_TIMEOUT = timedelta(seconds=5)
@@ -41,11 +44,14 @@ class StopAgreement:
     """
 
     def __init__(self, exchange: Collectives, is_wanted: Callable[[], bool]) -> None:
-        self._exchange, self._is_wanted = exchange, is_wanted
+        self._exchange = exchange
+        self._is_wanted = is_wanted
         # The store outlives a run.
         (run,) = max(exchange.gather_numbers([exchange.store.add("lightning_sgd/stop/runs", 1)]))
-        self._prefix, self._num_requests = f"lightning_sgd/stop/{run}", 0
-        self._changed, self._is_closed = Condition(), False
+        self._prefix = f"lightning_sgd/stop/{run}"
+        self._num_requests = 0
+        self._changed = Condition()
+        self._is_closed = False
         self._position = self._waits_at = 0  # `_waits_at` is 0 while this rank runs
         # The last positions at which data without a length have ended: here, and on any rank.
         self._own_end = self._latest_end = 0
@@ -59,7 +65,8 @@ class StopAgreement:
         """Await the next request; training continues after SLURM's signal, and may get another."""
         self._num_requests += 1
         self._needed: list[int] = []  # the position and the collectives that all ranks must reach
-        self._has_ended, self._wake = False, Event()
+        self._has_ended = False
+        self._wake = Event()
         self._thread = ThreadedWork(self._run, after=[])
 
     def advance(self, stride: int) -> None:
@@ -94,7 +101,8 @@ class StopAgreement:
             self._wake.set()
             seconds = self._exchange.timeout.total_seconds() + ABORT_SECONDS
             self._changed.wait_for(lambda: self._has_ended or not self._held_at(), seconds)
-            is_held, self._waits_at = self._held_at(), 0
+            is_held = self._held_at()
+            self._waits_at = 0
             if is_held or self._has_ended:
                 self._thread.wait(ABORT_SECONDS)
         return self._has_ended
@@ -163,7 +171,9 @@ class Pace:
     """Keeps ranks less than two intervals of steps apart: each reports, and waits for the previous reports."""
 
     def __init__(self, exchange: Collectives, interval: int | None) -> None:
-        self._exchange, self._interval, self.num_steps = exchange, interval, 0
+        self._exchange = exchange
+        self._interval = interval
+        self.num_steps = 0
         self._pending: tuple[bool, Callable[[], list[int]]] | None = None
 
     def report(self, step: int, *, is_pausing: bool = False) -> None:
@@ -179,6 +189,7 @@ class Pace:
     def wait(self, step: int, *, if_due: bool = False) -> None:
         """Wait for the last reports; raise if a rank has left the training, and so will not report again."""
         if self._pending is not None and self.num_steps >= if_due * (self._interval or 0):
-            (kind, receive), self._pending = self._pending, None
+            kind, receive = self._pending
+            self._pending = None
             if (peer := receive()[not kind]) >= 0:
                 raise_stray(self._exchange, peer, place(Purpose.STATE, step))

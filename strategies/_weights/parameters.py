@@ -47,9 +47,12 @@ class OptimizerParameters:
     """
 
     def __init__(self, index: int, optimizer: Optimizer) -> None:
-        self.index, self.optimizer = index, optimizer
-        self.num_steps, self.num_since = 0, 0
-        self.is_shared, self.had_gradients = True, False
+        self.index = index
+        self.optimizer = optimizer
+        self.num_steps = 0
+        self.num_since = 0
+        self.is_shared = True
+        self.had_gradients = False
         self.stepped_by = SteppedBy.NOBODY
         self.loss: Tensor | None = None
         self.extra_tensors: list[Tensor] = []
@@ -109,7 +112,8 @@ class OptimizerParameters:
         tensors = [*self.tensors, *self.extra_tensors]
         if not same_tensors(tensors, self._sized):
             shapes = [torch.empty_like(elements(x), device="meta") for x in tensors]
-            self._sized, self._num_bytes = tensors, FlatBuffers(shapes).num_bytes
+            self._num_bytes = FlatBuffers(shapes).num_bytes
+            self._sized = tensors
         return self._num_bytes
 
     def step(self) -> None:
@@ -120,7 +124,8 @@ class OptimizerParameters:
 
     def share(self) -> None:
         """Record that all ranks have the same weights."""
-        self.num_since, self.is_shared = 0, True
+        self.num_since = 0
+        self.is_shared = True
 
     def distance(self, *, is_finite: bool = False) -> Tensor:
         """Return the distance of the parameters from the contents of the buffers."""
@@ -143,8 +148,10 @@ class OptimizerParameters:
 
     def load_state_dict(self, state: dict[str, Any], tensors: list[Tensor] | None = None) -> None:
         """Restore the counts, and the parameters that the saved state belongs to: ``tensors``, or else by position."""
-        self.num_steps, self.num_since = state["num_steps"], state["num_since"]
-        self.is_shared, self.had_gradients = state["is_shared"], state.get("had_gradients", False)
+        self.num_steps = state["num_steps"]
+        self.num_since = state["num_since"]
+        self.is_shared = state["is_shared"]
+        self.had_gradients = state.get("had_gradients", False)
         # Before 0.7.0, only a step through Lightning left a trace.
         shown = SteppedBy.OWN if self.had_gradients else SteppedBy.NOBODY
         self.stepped_by = SteppedBy(state.get("stepped_by", shown))

@@ -25,7 +25,10 @@ if TYPE_CHECKING:
 
 RanksPerReplica: TypeAlias = int | Literal["node"]
 
-BETWEEN, INSIDE, ALONE = DIMENSIONS = "replica", "data_parallel", "tensor_parallel"
+BETWEEN = "replica"
+INSIDE = "data_parallel"
+ALONE = "tensor_parallel"
+DIMENSIONS = (BETWEEN, INSIDE, ALONE)
 """Dimensions of the device mesh; the last has size 1."""
 
 USE_THE_MESH = (
@@ -42,7 +45,8 @@ class ReplicaLayout:
     """
 
     def __init__(self, timeout: timedelta) -> None:
-        self.timeout, self.is_sharded = timeout, False
+        self.timeout = timeout
+        self.is_sharded = False
         self.inside: ReplicaGroup | None = None
         self.mesh: DeviceMesh | None = None
         self._world: dist.ProcessGroup | None = None
@@ -55,7 +59,8 @@ class ReplicaLayout:
         may_shard = is_overridden("configure_model", module) and dist.is_initialized()
         is_needed = size > 1 or (may_shard and takes_shards)
         if is_needed and self._world is not dist.group.WORLD:
-            self.mesh, self._world = make_mesh(size, device, self.timeout), dist.group.WORLD
+            self.mesh = make_mesh(size, device, self.timeout)
+            self._world = dist.group.WORLD
         if may_shard and self.mesh is not None:
             set_device_mesh(module, self.mesh)
 
@@ -70,7 +75,8 @@ class ReplicaLayout:
         between = exchange.world
         if size > 1:
             assert self.mesh is not None
-            between, group = self.mesh.get_group(BETWEEN), self.mesh.get_group(INSIDE)
+            between = self.mesh.get_group(BETWEEN)
+            group = self.mesh.get_group(INSIDE)
             self.inside = ReplicaGroup(self.timeout, group=group, device=device)
         exchange.split(self.inside, make_peers(between, self.inside))
 
@@ -136,7 +142,8 @@ def refuse_other_shards(module: nn.Module, mesh: DeviceMesh | None, name: str) -
                 remedy,
             )
         elif not _is_row_sharded(param, ranks):
-            mesh_ranks, placements = param.device_mesh.mesh.tolist(), param.placements  # type: ignore[attr-defined]  # a DTensor
+            mesh_ranks = param.device_mesh.mesh.tolist()  # type: ignore[attr-defined]  # a DTensor
+            placements = param.placements  # type: ignore[attr-defined]  # a DTensor
             got = Words(f"`{key}` with {placements} on ranks {mesh_ranks}")
             remedy = f"{USE_THE_MESH}, and set `ranks_per_replica` to the number of shards."
             expect(
@@ -149,7 +156,8 @@ def refuse_other_shards(module: nn.Module, mesh: DeviceMesh | None, name: str) -
 
 
 def _is_row_sharded(param: Tensor, ranks: list[int]) -> bool:
-    mesh, placements = param.device_mesh, param.placements  # type: ignore[attr-defined]  # a DTensor
+    mesh = param.device_mesh  # type: ignore[attr-defined]  # a DTensor
+    placements = param.placements  # type: ignore[attr-defined]  # a DTensor
     dims = [
         getattr(each, "dim", None)
         for each, size in zip(placements, mesh.shape, strict=True)

@@ -35,7 +35,8 @@ PIECE = 2**16
 MAX_BUCKETS = 16
 """The last bucket cannot overlap, and more than these would gain little. Each takes one bit of the metadata."""
 
-FREE_REPEATS, REPEATED_SHARE = 2, 0.1
+FREE_REPEATS = 2
+REPEATED_SHARE = 0.1
 """A rank sends nothing early any more once it has sent buckets again in more than so many steps and this share."""
 
 Prepare: TypeAlias = Callable[[Tensor, int], None]
@@ -64,10 +65,12 @@ class BucketScatter:
     """
 
     def __init__(self, replica: GradientReplica, exchange: AllToAll) -> None:
-        self.replica, self.exchange = replica, exchange
+        self.replica = replica
+        self.exchange = exchange
         self.gradients = gradients = replica.gradients
         row = torch.zeros_like(gradients.rows[0])
-        self._views, self._sent = gradients.views(row), gradients.pieces(row)
+        self._views = gradients.views(row)
+        self._sent = gradients.pieces(row)
         self._columns = replica.columns.view(gradients.num_shards, gradients.num_buckets, -1)
         self._members = gradients.tensors_by_bucket()
         # Gradients tend to arrive in the reverse order of the module, which groups of an optimizer need not keep.
@@ -83,7 +86,8 @@ class BucketScatter:
         self._awaited: set[int] = set()
         self._ever_used: set[int] = set()
         self._num_sent = 0
-        self._num_steps, self._num_repeats = 0, 0
+        self._num_steps = 0
+        self._num_repeats = 0
         self._sends_early = True
 
     def watch(self, loss: Tensor, prepare: Prepare | None) -> None:
@@ -129,7 +133,8 @@ class BucketScatter:
         self.unhook()
         if not self._pending:
             self._receive_all()
-        pieces, step = self.gradients.pieces(rows[0]), self.replica.num_steps
+        pieces = self.gradients.pieces(rows[0])
+        step = self.replica.num_steps
         early, late = self.order[: self._num_sent], self.order[self._num_sent :]
         for bucket in late:
             self._post(bucket, dict(enumerate(pieces[bucket])), {})
@@ -206,7 +211,8 @@ class OverlappedAggregation:
     """
 
     def __init__(self, exchange: AllToAll, *, is_wanted: bool) -> None:
-        self.exchange, self.is_wanted = exchange, is_wanted
+        self.exchange = exchange
+        self.is_wanted = is_wanted
         self._buckets: BucketScatter | None = None
         self.is_stepping = False
 

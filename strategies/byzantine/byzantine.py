@@ -227,10 +227,14 @@ class ByzantineStrategy(GradientAggregationStrategy):
         expect(
             both, "byzantine_ranks", "given together with `attack`", list(byzantine_ranks), remedy
         )
-        self.attack, self.byzantine_ranks = attack, list(byzantine_ranks)
-        self.momenta, self.nonfinite = WorkerMomentum(worker_momentum), nonfinite
-        self.robust_metrics, self.audit_every = robust_metrics, audit_every
-        self.is_gathered, self.overlap = exchange == "gathered", overlap
+        self.attack = attack
+        self.byzantine_ranks = list(byzantine_ranks)
+        self.momenta = WorkerMomentum(worker_momentum)
+        self.nonfinite = nonfinite
+        self.robust_metrics = robust_metrics
+        self.audit_every = audit_every
+        self.is_gathered = exchange == "gathered"
+        self.overlap = overlap
         self._measures_distances = False
         self._sharded: list[ShardedRule] = []
         self._plan: MixingPlan | None = None
@@ -353,7 +357,8 @@ class ByzantineStrategy(GradientAggregationStrategy):
         """Name each replica with its host and device; this is a collective."""
         if self.exchange is None or self.num_replicas == 1:
             return []
-        size, rank = self._replica_size, self.global_rank
+        size = self._replica_size
+        rank = self.global_rank
         unit = "rank" if size == 1 else "replica"
         where = self.root_device if size == 1 else f"ranks {rank} to {rank + size - 1}"
         hosts = self.exchange.gather_texts(f"{socket.gethostname()} ({where})", limit=300)[::size]
@@ -410,7 +415,8 @@ class ByzantineStrategy(GradientAggregationStrategy):
         self._statistics = KeptStatistics(self._module)
         if self.workers == "rank" or self._choice.follows_workers:
             return
-        batches, k = self._trainer.num_training_batches, self._accumulation
+        batches = self._trainer.num_training_batches
+        k = self._accumulation
         # The last group of an epoch is smaller unless k divides the number of batches.
         rest = 0 if batches == float("inf") else int(batches) % k
         enough = rest == 0 or self._is_enough(rest * self.num_replicas)
@@ -489,7 +495,8 @@ class ByzantineStrategy(GradientAggregationStrategy):
         sharded = self._sharded[replica.index]
         sharded.previous = moved(sharded.previous)
         if isinstance(attack := self.attack, Mimic):
-            attack.mean, attack.direction = moved(attack.mean), moved(attack.direction)
+            attack.mean = moved(attack.mean)
+            attack.direction = moved(attack.direction)
 
     def before_update(self, optimizer: Optimizer) -> None:
         """Keep a batch that is not finite out of the weights and the running statistics."""
@@ -622,7 +629,8 @@ class ByzantineStrategy(GradientAggregationStrategy):
 
     def inspect(self, replica: GradientReplica, rows: Tensor, result: Tensor) -> Tensor:
         """Audit the result if a period has ended."""
-        step, sharded = replica.num_steps, self._sharded[replica.index]
+        step = replica.num_steps
+        sharded = self._sharded[replica.index]
         if self.audit is not None and self._is_audited(replica):
             # By the step and not by a counter: a resumed run audits the same pairs.
             number = (step + 1) // self.audit_every - 1
@@ -637,7 +645,8 @@ class ByzantineStrategy(GradientAggregationStrategy):
 
     def _recompute(self, replica: GradientReplica, owner: int, columns: Tensor) -> Tensor:
         assert self._plan is not None
-        sharded, index = self._sharded[replica.index], self._shard_of(owner)
+        sharded = self._sharded[replica.index]
+        index = self._shard_of(owner)
         previous = sharded.part_of_previous(replica.gradients, index)
         if self.simulated_attack is not None:
             columns = self.simulated_attack.on_columns(columns, index, replica.num_steps)

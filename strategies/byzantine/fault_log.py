@@ -39,8 +39,12 @@ class FaultLog:
     def __init__(
         self, num_byzantine: int, beta: float, places: Sequence[str] = (), has_scaler: bool = False
     ) -> None:
-        self.num_byzantine, self.beta, self._has_scaler = num_byzantine, beta, has_scaler
-        self.evidence, self._places, self._names = Evidence(), places, dict.fromkeys(places)
+        self.num_byzantine = num_byzantine
+        self.beta = beta
+        self._has_scaler = has_scaler
+        self.evidence = Evidence()
+        self._places = places
+        self._names = dict.fromkeys(places)
 
     def names(self, workers: Collection[int], num_workers: int) -> list[str]:
         """Name some workers. Those of one replica have one name."""
@@ -68,7 +72,8 @@ class FaultLog:
 
     def note_overflow(self, report: StepReport, overflows: Collection[int], scale: float) -> float:
         """Follow a skipped step. If the loss scale has fallen in vain, return its earlier value, and otherwise 0."""
-        before, self.evidence.streaks, restored = self.evidence.streaks, {}, 0.0
+        before, self.evidence.streaks = self.evidence.streaks, {}
+        restored = 0.0
         names = self.names(overflows, report.num_workers) if report.is_mostly_finite else []
         for name in dict.fromkeys(names):
             streak = before.get(name, [])

@@ -134,7 +134,8 @@ class ShardedRule:
             may_overflow: Workers whose non-finite rows a lower loss scale may cure.
         """
         norms, gram = self._measure(columns, previous, exchange, step)
-        lengths, norms = norms.sqrt().tolist(), self._limited(norms, columns.dtype)
+        lengths = norms.sqrt().tolist()
+        norms = self._limited(norms, columns.dtype)
         missing, faulty = _classify_rows(norms, absent)
         self._follow_workers(len(norms) - len(missing))
         f = self.rule.num_byzantine
@@ -246,7 +247,9 @@ class ShardedRule:
         return MixingPlan(kept, num_byzantine, matrix)
 
     def _report(self, passed: Sequence[int], missing: Sequence[int], plan: MixingPlan) -> None:
-        found, weights, num_rows = self.rule.report, None, self.report.num_workers
+        found = self.rule.report
+        weights = None
+        num_rows = self.report.num_workers
         # With one row the matrix is the shares in the result itself; otherwise coordinates decide afterwards.
         is_final = plan.matrix is not None and len(plan.matrix) == 1
         if found.weights is not None and is_final:
@@ -276,7 +279,8 @@ class ShardedRule:
         if len(plan.kept) < len(columns) or previous is not None:
             kept = [columns[index] for index in plan.kept]
             rows = kept if previous is None else [*kept, previous]
-        result, matrix = torch.empty_like(columns[0]), plan.matrix
+        result = torch.empty_like(columns[0])
+        matrix = plan.matrix
         # A weighted mean reads each number once and gains nothing from caches: longer blocks save calls.
         is_mean = rows is columns and matrix is not None and len(matrix) == 1
         for where, block in column_blocks(rows, 8 * BLOCK if is_mean else BLOCK):
@@ -297,7 +301,8 @@ class ShardedRule:
         """Return one shard of the last result, at first zeros, for rules that start from it."""
         if not self.rule.uses_previous_output:
             return None
-        row, whole = gradients.rows[0], self.previous
+        row = gradients.rows[0]
+        whole = self.previous
         if whole is None or whole.shape != row.shape:
             # The padding depends on the number of ranks, which may have changed since a checkpoint.
             known = row[:0] if whole is None else whole[: gradients.numel]
@@ -319,7 +324,8 @@ class ShardedRule:
 
 def _classify_rows(norms: Tensor, absent: Sequence[int]) -> tuple[list[int], list[int]]:
     """List the rows that are no gradients, and the others that are not finite."""
-    missing, faulty = [], []
+    missing = []
+    faulty = []
     rows_per_rank = len(norms) // len(absent)
     is_finite = norms.isfinite().tolist()
     for rank, num_absent in enumerate(absent):

@@ -34,7 +34,9 @@ class SimulatedAttack:
             attack,
             remedy,
         )
-        self.attack, self.ranks, self.num_ranks = attack, sorted(set(ranks)), num_ranks
+        self.attack = attack
+        self.ranks = sorted(set(ranks))
+        self.num_ranks = num_ranks
 
     def is_sender(self, rank: int) -> bool:
         """Tell whether a rank replaces its rows before it sends them."""

@@ -10,7 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 from threading import Thread
 from urllib.parse import urlsplit
 
-PROBE_SECONDS, RETRY_SECONDS = 2.0, 0.5
+PROBE_SECONDS = 2.0
+RETRY_SECONDS = 0.5
 
 
 def own_address(url: str) -> str:

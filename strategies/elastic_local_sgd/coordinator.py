@@ -80,16 +80,25 @@ class Coordinator:
         due_fragment: Callable[[], int | None],
         is_signalled: Callable[[], bool],
     ) -> None:
-        self.trainer, self.membership, self.model = trainer, membership, model
-        self.link, self.recovery, self.events = model.link, Recovery(trainer, model), Events()
-        self.committed, self._due_fragment = CommittedSteps(membership.num_replicas), due_fragment
+        self.trainer = trainer
+        self.membership = membership
+        self.model = model
+        self.link = model.link
+        self.recovery = Recovery(trainer, model)
+        self.events = Events()
+        self.committed = CommittedSteps(membership.num_replicas)
+        self._due_fragment = due_fragment
         self.settings: dict[str, str] = {}
-        self.first_batch, self.num_commits, self.num_failures = 0, 0, 0
+        self.first_batch = 0
+        self.num_commits = 0
+        self.num_failures = 0
         self.history: int | None = None
         self.has_joined = False
         self._name = trainer.strategy.broadcast(f"{membership.replica_id}:{secrets.token_hex(8)}")
         self._exchange_seconds = membership.exchange_timeout.total_seconds()
-        self._timed_out_with, self._copied_at, self._connect_seconds = 0, -1, 0.0
+        self._timed_out_with = 0
+        self._copied_at = -1
+        self._connect_seconds = 0.0
         self._probes = Probes()
         self._quorums = Quorums(trainer, membership, self.link, self._name, is_signalled)
         weights = list(model.module.parameters())
@@ -111,7 +120,8 @@ class Coordinator:
         timeout = self.membership.timeout.total_seconds()
         if action == "leave":  # only a courtesy to replicas that missed the last vote
             timeout = min(timeout, 3 * self._exchange_seconds)
-        wait, blocked = Wait(self.membership.replica_id, timeout), self.link.traffic.seconds
+        wait = Wait(self.membership.replica_id, timeout)
+        blocked = self.link.traffic.seconds
         if is_in_step:
             self.recovery.mark()
         if not self.has_joined and self.membership.num_replicas > 1:
@@ -185,7 +195,8 @@ class Coordinator:
             request = "renewed"
 
     def _member(self, action: Action, wait: Wait, is_finite: bool) -> Member:
-        replica, prefetch = self.model.replica, self.recovery.prefetch
+        replica = self.model.replica
+        prefetch = self.recovery.prefetch
         ranks = [(is_finite, self.recovery.stage(), sorted(self._probes.unreachable.copy()))]
         if self.link.inside is not None:
             ranks = list(map(json.loads, self.link.inside.gather_texts(json.dumps(ranks[0]))))
@@ -215,7 +226,8 @@ class Coordinator:
 
     def _lacking(self, roster: Roster) -> str:
         """Return what keeps a quorum from acting, or nothing; raise if it rejects this replica."""
-        total, least = self.membership.num_replicas, self.membership.min_replicas
+        total = self.membership.num_replicas
+        least = self.membership.min_replicas
         absent = listed(set(range(total)) - {m.replica_id for m in roster.members})
         if roster.awaits_start(total):
             return f"{absent} to start, and continues with {least} after `startup_timeout`"
@@ -285,7 +297,8 @@ class Coordinator:
         for ends in roster.passes():
             if self._name in (ends[SOURCE].name, ends[RECEIVER].name):
                 source, receiver = ends
-                rank, group = int(receiver.name == self._name), f"{token}/{receiver.name}"
+                rank = int(receiver.name == self._name)
+                group = f"{token}/{receiver.name}"
                 name = source.transfer if receiver.name in roster.sources else group
                 connect = partial(
                     Link.connect,
@@ -306,7 +319,8 @@ class Coordinator:
 
     def _connect(self, token: str, roster: Roster) -> bool:
         """Connect the members unless they are, and tell whether that worked."""
-        names, group = [member.name for member in roster.members], roster.group(token)
+        names = [member.name for member in roster.members]
+        group = roster.group(token)
         self.link.contributors = roster.contributors
         if group != roster.leader.group:
             if self.has_joined:
@@ -314,7 +328,9 @@ class Coordinator:
                     each.release_row(self.link.rank, len(names) / self.link.num_ranks)
             elif len(names) < self.membership.num_replicas:
                 self.model.round.reset_feedback()
-            rank, store, began = names.index(self._name), roster.leader.store, time.monotonic()
+            rank = names.index(self._name)
+            store = roster.leader.store
+            began = time.monotonic()
             self.link.connect(group, store, rank, len(names), self._address, self._exchange_seconds)
             self._connect_seconds = time.monotonic() - began
         return not self.link.error
@@ -329,7 +345,8 @@ class Coordinator:
                 self.recovery.cancel()
                 extra = self.recovery.load(state, moves=is_in_step)
                 self.load_state_dict(extra)
-                self.events.members, has_received = extra["members"], True
+                self.events.members = extra["members"]
+                has_received = True
                 self._copied_at = self.model.replica.num_steps
                 self.model.round.reset_feedback()
                 Run.of(self.trainer).record_events(self.events.entries)
@@ -350,7 +367,9 @@ class Coordinator:
             self.recovery.after_round(fragment)
         if self.membership.num_replicas > 1:
             self.events.note_commit(self.trainer, roster)
-        is_first, self.has_joined, self._timed_out_with = not self.has_joined, True, 0
+        is_first = not self.has_joined
+        self.has_joined = True
+        self._timed_out_with = 0
         if commit is not None:
             self.committed.add(self.trainer, roster)
         if is_first:
@@ -383,7 +402,8 @@ class Coordinator:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore :meth:`state_dict`; the checkpoint of another strategy starts a new history."""
-        self.history, self.num_commits = state.get("history"), state.get("num_commits", 0)
+        self.history = state.get("history")
+        self.num_commits = state.get("num_commits", 0)
         self.events.entries = list(state.get("events", ()))
         step = self.model.replica.num_steps
         self.committed.step, self.committed.num_lost = state.get("committed", (step, 0))

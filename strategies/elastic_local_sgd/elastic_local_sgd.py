@@ -221,7 +221,8 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
     @property
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
         """Shards training data among the ranks of all replicas, and other data among those of this one."""
-        size, rank = self._replica_size, self.global_rank
+        size = self._replica_size
+        rank = self.global_rank
         if self._membership is None or not self._trainer.training:
             return {"num_replicas": size, "rank": rank}
         return {"num_replicas": self.num_replicas * size, "rank": self.replica_id * size + rank}
@@ -318,7 +319,8 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
 
     def on_train_start(self) -> None:
         """Check the data shards, and note the weights that this replica starts from."""
-        trainer, coordinator = self._trainer, self._running
+        trainer = self._trainer
+        coordinator = self._running
         settings.check_samplers(trainer, self.distributed_sampler_kwargs)
         if not trainer.reload_dataloaders_every_n_epochs:  # type: ignore[attr-defined]  # set by a connector
             coordinator.settings["batches per epoch"] = str(trainer.num_training_batches)
@@ -371,7 +373,8 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
             self._extend_history(new)
 
     def _extend_history(self, params: list[Tensor]) -> None:
-        coordinator, weights = self._running, self._committed.checksums(params)
+        coordinator = self._running
+        weights = self._committed.checksums(params)
         coordinator.history = short_hash(f"{coordinator.history} {weights}".encode())
 
     def restart(self, reloaded: list[Tensor]) -> None:
@@ -456,7 +459,8 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         } | self._compensation_metrics()
 
     def _make_findings(self) -> list[Finding]:
-        coordinator, traffic = self._running, self._committed.link.traffic
+        coordinator = self._running
+        traffic = self._committed.link.traffic
         num_lost = sum(event["kind"] == "lost" for event in self.events)
         finding = Finding(
             severity="info",

@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 
 NAME = "ElasticLocalSGDStrategy"
 
-FIRST_NOTICE, NOTICE_INTERVAL = 10.0, 60.0
+FIRST_NOTICE = 10.0
+NOTICE_INTERVAL = 60.0
 """Seconds until a replica says that it waits for a quorum, and between reminders."""
 
 NEWS_SECONDS = 2.0
@@ -29,7 +30,8 @@ NEWS_SECONDS = 2.0
 
 MAX_LISTED = 8
 
-LOW_FRACTION, LOW_ROUNDS = 0.75, 5
+LOW_FRACTION = 0.75
+LOW_ROUNDS = 5
 """There is a warning when fewer of the replicas contribute to so many rounds in a row."""
 
 
@@ -74,7 +76,8 @@ class Events:
                 self._add(trainer, roster, member.replica_id, kind, kind)
 
     def _add(self, trainer: Trainer, roster: Roster, replica_id: int, kind: str, what: str) -> None:
-        step, text = roster.leader.progress.step, f"Replica {replica_id} {what}."
+        step = roster.leader.progress.step
+        text = f"Replica {replica_id} {what}."
         now = datetime.now(timezone.utc).isoformat(timespec="seconds")
         self.entries.append(
             {"time": now, "step": step, "replica": replica_id, "kind": kind, "text": text}
@@ -108,7 +111,9 @@ class CommittedSteps:
     """Counts the steps of all replicas that no round has committed, those of absent replicas included."""
 
     def __init__(self, num_replicas: int) -> None:
-        self.num_replicas, self.step, self.num_lost = num_replicas, 0, 0
+        self.num_replicas = num_replicas
+        self.step = 0
+        self.num_lost = 0
         self._num_low = 0
 
     @property
@@ -119,7 +124,8 @@ class CommittedSteps:
     def add(self, trainer: Trainer, roster: Roster) -> None:
         """Count a committed round, and warn once if too few replicas keep contributing."""
         ids = {roster.members[rank].replica_id for rank in roster.contributors}
-        step, absent = roster.leader.progress.step, set(range(self.num_replicas)) - ids
+        step = roster.leader.progress.step
+        absent = set(range(self.num_replicas)) - ids
         self.num_lost += len(absent) * (step - self.step)
         self.step = step
         if roster.action != "round":
@@ -144,10 +150,13 @@ class Wait:
     """
 
     def __init__(self, replica_id: int, seconds: float) -> None:
-        self.replica_id, self.seconds, self.subject = replica_id, seconds, ""
+        self.replica_id = replica_id
+        self.seconds = seconds
+        self.subject = ""
         self._start = self._restart = time.monotonic()
         self._said: set[str] = set()
-        self._next_notice, self._news_until = FIRST_NOTICE, 0.0
+        self._next_notice = FIRST_NOTICE
+        self._news_until = 0.0
 
     @property
     def elapsed(self) -> float:

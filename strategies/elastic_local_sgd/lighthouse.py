@@ -109,12 +109,16 @@ class Lighthouse:
         progress: Callable[[], object],
         hang_seconds: float,
     ) -> None:
-        self.url, self._address, self._name = url, address, name
-        self._progress, self._hang_seconds = progress, hang_seconds
+        self.url = url
+        self._address = address
+        self._name = name
+        self._progress = progress
+        self._hang_seconds = hang_seconds
         self._api = import_torchft().coordination
         self._client: Any = None
         self._store: TCPStore | None = None
-        self._is_asking, self._closed = False, Event()
+        self._is_asking = False
+        self._closed = Event()
 
     @property
     def is_connected(self) -> bool:
@@ -164,12 +168,14 @@ class Lighthouse:
         return self._store
 
     def _send_heartbeats(self) -> None:
-        seen, since = None, time.monotonic()
+        seen = None
+        since = time.monotonic()
 
         def is_alive() -> bool:
             nonlocal seen, since
             if (progress := self._progress()) != seen or self._is_asking:
-                seen, since = progress, time.monotonic()
+                seen = progress
+                since = time.monotonic()
             return time.monotonic() - since < self._hang_seconds
 
         interval = HEARTBEAT_INTERVAL.total_seconds()

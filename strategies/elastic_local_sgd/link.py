@@ -54,10 +54,16 @@ class Link:
     means_are_finite = True  # a replica that gains an infinite weight is left out of the round
 
     def __init__(self, inside: ReplicaGroup | None, is_sharded: bool, traffic: Traffic) -> None:
-        self.inside, self.traffic = inside, traffic
+        self.inside = inside
+        self.traffic = traffic
         self.slices = Slices(None if is_sharded else inside)
-        self.group, self.rank, self.num_ranks = "", 0, 1
-        self.contributors, self.error, self.seconds, self.active_until = [0], "", 0.0, 0.0
+        self.group = ""
+        self.rank = 0
+        self.num_ranks = 1
+        self.contributors = [0]
+        self.error = ""
+        self.seconds = 0.0
+        self.active_until = 0.0
         self._group: Any = None
         self._terms: list[float] = []
         self._sums: list[float] = []
@@ -82,7 +88,10 @@ class Link:
             seconds: Timeout of this call and of every operation.
         """
         self.close()
-        self.group, self.rank, self.num_ranks, self.error = group, rank, num_ranks, ""
+        self.group = group
+        self.rank = rank
+        self.num_ranks = num_ranks
+        self.error = ""
         self.seconds = seconds
         if num_ranks == 1:
             return
@@ -101,7 +110,9 @@ class Link:
 
     def close(self) -> None:
         """Drop the process group, which closes its connections."""
-        self.group, self._group, self._terms = "", None, []
+        self.group = ""
+        self._group = None
+        self._terms = []
 
     def all_reduce_mean(self, flat: FlatBuffers, purpose: Purpose, step: int) -> None:
         """Replace packed buffers, which are equal on the ranks of a replica unless sharded, by their mean."""
@@ -148,10 +159,8 @@ class Link:
 
     def _all_to_all(self, rows: Tensor) -> Tensor:
         sent = rows.flatten(1)
-        received, size = (
-            sent.new_empty(sent.shape),
-            max(1, PIECE_BYTES // (len(rows) * rows.itemsize)),
-        )
+        received = sent.new_empty(sent.shape)
+        size = max(1, PIECE_BYTES // (len(rows) * rows.itemsize))
         for piece, place in zip(sent.split(size, 1), received.split(size, 1), strict=True):
             arrived = piece.clone(memory_format=torch.contiguous_format)
             self._run(
@@ -187,7 +196,8 @@ class Link:
 
     def vote(self) -> None:
         """Raise :class:`LinkError` unless all ranks of all replicas have completed every operation."""
-        terms, self._terms = torch.tensor([0, *self._terms], dtype=torch.float64), []
+        terms = torch.tensor([0, *self._terms], dtype=torch.float64)
+        self._terms = []
         rows = self._all_to_all(terms.expand(self.num_ranks, -1))
         self._agree(torch.tensor([0]))
         self._sums = [sum(column) for column in rows.T[1:].tolist()]
@@ -232,7 +242,8 @@ def _gloo_group(address: str, timeout: timedelta) -> Any:
         def _create_pg(self, store: object, rank: int, world_size: int) -> Any:
             gloo: Any = dist.ProcessGroupGloo
             options = gloo._Options()
-            options._devices, options._timeout = [gloo.create_device(hostname=address)], timeout
+            options._devices = [gloo.create_device(hostname=address)]
+            options._timeout = timeout
             try:
                 return gloo(store, rank, world_size, options)
             except RuntimeError:

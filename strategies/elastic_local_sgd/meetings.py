@@ -30,8 +30,11 @@ class Meetings:
         coordinator: Coordinator,
         committed: CommittedModel,
     ) -> None:
-        self._trainer, self._replica_id, self._layout = trainer, replica_id, layout
-        self._coordinator, self._committed = coordinator, committed
+        self._trainer = trainer
+        self._replica_id = replica_id
+        self._layout = layout
+        self._coordinator = coordinator
+        self._committed = committed
         self.timed_out: QuorumTimeoutError | None = None
         self.begin_step()
 

@@ -40,7 +40,8 @@ LARGE_BYTES = 2**16
 
 def is_large(tree: Any, known: Iterable[Tensor] = ()) -> bool:
     """Tell whether the tensors in some containers, except ``known`` ones, are worth sending in the background."""
-    views, sizes = set(map(view_of, known)), []
+    views = set(map(view_of, known))
+    sizes = []
 
     def count(_: Place, leaf: Any) -> Any:
         if isinstance(leaf, LocalRows):  # its local size would give the ranks different answers
@@ -72,7 +73,8 @@ class Prefetch:
     """
 
     def __init__(self, name: str, link: Link | None) -> None:
-        self.name, self.link = name, link
+        self.name = name
+        self.link = link
         self._pass: Future[bool] | None = None
         self._is_cancelled = False
 
@@ -122,7 +124,8 @@ class Sender(Prefetch):
 
     def __init__(self, name: str, link: Link | None, layout: object, num_fragments: int) -> None:
         super().__init__(name, link)
-        self.layout, self.changed = layout, set(range(num_fragments))
+        self.layout = layout
+        self.changed = set(range(num_fragments))
         self.places: list[Place] | None = None
         self._num_worthwhile = num_fragments + 1
         self._messages: Future[list[Iterator[None]]] = Future()
@@ -152,7 +155,8 @@ class Sender(Prefetch):
             self.places = list(entries)
         else:
             self._num_worthwhile = len(self.changed)
-        self.changed, messages = set(), []
+        self.changed = set()
+        messages = []
         if self.link is not None:
             self._stream = _side_stream(weights.values())
             move = partial(self.link.send_piece, RECEIVER)
@@ -208,7 +212,8 @@ class Receiver(Prefetch):
         self.weights = dict(weights)
 
     def _steps(self, link: Link) -> Iterator[None]:
-        move, is_ready = partial(link.receive_piece, SOURCE), torch.tensor([0])
+        move = partial(link.receive_piece, SOURCE)
+        is_ready = torch.tensor([0])
         while not is_ready:
             move(is_ready)
             yield

@@ -51,7 +51,9 @@ class Quorums:
         name: str,
         is_signalled: Callable[[], bool],
     ) -> None:
-        self.membership, self.inside, self._is_signalled = membership, link.inside, is_signalled
+        self.membership = membership
+        self.inside = link.inside
+        self._is_signalled = is_signalled
         self._names: list[set[str]] = [set()]
         self._lighthouse: Lighthouse | None = None
         loop = trainer.fit_loop.epoch_loop
@@ -104,7 +106,8 @@ class Quorums:
     def _ask(self, member: Member, wait: Wait) -> tuple[str, list[Member]]:
         if self.membership.num_replicas == 1:
             return "", [member]
-        request, is_late = None, wait.elapsed > POLL_SECONDS
+        request = None
+        is_late = wait.elapsed > POLL_SECONDS
         while True:
             answer: dict[str, Any] = {}
             if self._lighthouse is not None and wait.left <= 0:

@@ -60,7 +60,9 @@ class Recovery:
     """
 
     def __init__(self, trainer: Trainer, model: CommittedModel) -> None:
-        self.trainer, self.model, self.link = trainer, model, model.link
+        self.trainer = trainer
+        self.model = model
+        self.link = model.link
         self.data = DataPosition(trainer)
         self.prefetch: Sender | Receiver | None = None
         self._positions: dict[int, dict[str, Any]] = {}  # of the last marked step
@@ -146,7 +148,8 @@ class Recovery:
         Raises:
             LinkError: If a replica was lost meanwhile.
         """
-        link, prefetch = self.link, self.prefetch if is_prefetched else None
+        link = self.link
+        prefetch = self.prefetch if is_prefetched else None
         received: list[dict[str, Any]] = []
         steps: Iterator[None] = iter(())
         for receiver, source in wave.items():
@@ -171,9 +174,11 @@ class Recovery:
 
     def _advance(self, steps: Iterator[None]) -> None:
         """Run the steps of all transfers, with a vote whenever a fraction of the timeout has passed."""
-        count, has_more = 4, 1
+        count = 4
+        has_more = 1
         while has_more:
-            began, num_done = time.monotonic(), 0
+            began = time.monotonic()
+            num_done = 0
             for _ in islice(steps, count):
                 num_done += 1
                 if self.link.error:  # what it has received is undefined
@@ -185,7 +190,8 @@ class Recovery:
     def _send(self, state: dict[str, Any], peer: int, sender: Sender | None) -> Iterator[None]:
         unneeded: list[str] = []
         if sender is not None:
-            state[KEY]["is_prefetched"], unneeded = True, state[KEY]["trainable"]
+            state[KEY]["is_prefetched"] = True
+            unneeded = state[KEY]["trainable"]
             for *parents, key in sender.places or ():
                 leaf_at(state, tuple(parents))[key] = None
         move = partial(self.link.receive_piece, peer)
@@ -248,7 +254,9 @@ class Recovery:
         return [[names.get(param, "") for param in group["params"]] for group in groups]
 
     def _state(self, extra: Mapping[str, Any], fragments: Iterable[int]) -> dict[str, Any]:
-        trainer, replica, weights = self.trainer, self.model.replica, self._weights
+        trainer = self.trainer
+        replica = self.model.replica
+        weights = self._weights
         with self.model.bypassed():
             checkpoint = dump_checkpoint(trainer)
         state = {key: x for key, x in checkpoint.items() if not key.startswith(NOT_SENT)}
@@ -280,7 +288,8 @@ class Recovery:
             state: The result of :meth:`run`.
             moves: Whether to move the fit loop too; ``data.seek`` must follow.
         """
-        ours, module = state.pop(KEY), self.trainer.lightning_module
+        ours = state.pop(KEY)
+        module = self.trainer.lightning_module
         if moves and ours["position"] is not None:
             self.data.before_jump(ours["loader"])
             # First, so that the state overwrites what the hooks of a new epoch do.
@@ -311,7 +320,8 @@ class Recovery:
 
     def _regroup(self, groups: list[list[str]], trainable: set[str]) -> None:
         """Follow a peer that has frozen or unfrozen layers, or added parameter groups."""
-        params, optimizer = dict(self.model.module.named_parameters()), self.model.replica.optimizer
+        params = dict(self.model.module.named_parameters())
+        optimizer = self.model.replica.optimizer
         for name, param in params.items():
             param.requires_grad_(name in trainable)
             if name not in trainable:
@@ -339,7 +349,8 @@ class DataPosition:
 
     def before_jump(self, state: dict[str, int] | None) -> None:
         """Note where the loader is, and the peer's :meth:`state_dict`."""
-        trainer, self._state = self.trainer, state
+        trainer = self.trainer
+        self._state = state
         # A resumed loop counts batches that a loader without a state may not have delivered.
         if self._is_first and trainer.ckpt_path and not all(map(saves_position, self._loaders)):
             self._origin = (-1, 0)
@@ -347,11 +358,15 @@ class DataPosition:
 
     def seek(self) -> None:
         """Move the loader to the loop's batch. It may take long, so call it when no peer is waiting."""
-        origin, state = self._origin, self._state
-        self._origin, self._state, self._is_first = None, None, False
+        origin = self._origin
+        state = self._state
+        self._origin = None
+        self._state = None
+        self._is_first = False
         if origin is None:
             return
-        trainer, (epoch, num_read) = self.trainer, origin
+        trainer = self.trainer
+        epoch, num_read = origin
         target = position.num_batches_read(trainer)
         if (loader := self._resumable) is not None and state is not None:
             loader.load_state_dict(state)
@@ -372,7 +387,8 @@ class DataPosition:
 
     def _skip_epochs(self, epoch: int, num_read: int) -> None:
         trainer = self.trainer
-        length, missed = int(trainer.num_training_batches), range(epoch + 1, trainer.current_epoch)
+        length = int(trainer.num_training_batches)
+        missed = range(epoch + 1, trainer.current_epoch)
         if epoch >= 0:
             position.discard_batches(trainer, length - num_read)
         for _ in missed:  # one by one, because Lightning drops a prefetched batch in each

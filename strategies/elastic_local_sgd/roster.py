@@ -175,7 +175,8 @@ class Roster:
 
     def group(self, token: str) -> str:
         """Name the process group of exactly these members with their timeout: the one they have, or a new one."""
-        suffix, group = f"/{len(self.members)}/{self.exchange_seconds:g}", self.leader.group
+        suffix = f"/{len(self.members)}/{self.exchange_seconds:g}"
+        group = self.leader.group
         is_kept = group.endswith(suffix) and all(m.group == group for m in self.members)
         return group if is_kept else token + suffix
 

@@ -54,9 +54,12 @@ class CommittedModel(MeanModel):
     ) -> None:
         tensors = list(module.parameters()), ModuleBuffers(module, by_kind=buffer_policy == "auto")
         super().__init__(exchange, [optimizer], *tensors, lambda _: None, buffer_policy, "keep")
-        self.link, self.module, self.replica = link, module, self.replicas[0]
+        self.link = link
+        self.module = module
+        self.replica = self.replicas[0]
         self.rounds = Rounds(self.replicas, replace(settings, peers=link, is_elastic=True))
-        self.round, self.num_fragments = self.rounds[0], settings.num_fragments
+        self.round = self.rounds[0]
+        self.num_fragments = settings.num_fragments
         assert self.round.origin is not None
         self.origin = self.round.origin
         self.committed_buffers: dict[str, Tensor] = {}
@@ -68,7 +71,8 @@ class CommittedModel(MeanModel):
 
     def begin_step(self) -> None:
         """Forget a final average, since training continues."""
-        self._final, self.is_closed = {}, False
+        self._final = {}
+        self.is_closed = False
 
     def _roll_back_frozen(self, replica: OptimizerParameters, before: list[Tensor]) -> None:
         """Reset newly frozen parameters to their shared weights, because no later round includes them."""

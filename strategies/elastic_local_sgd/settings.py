@@ -70,7 +70,8 @@ def check_membership(given: dict[str, Any]) -> None:
         if given[name] is not None:
             expect_whole(given[name], least, name, "Replicas are numbered from 0.")
     if (total := given["num_replicas"]) is not None:
-        index, least = given["replica_id"] or 0, given["min_replicas"] or 1
+        index = given["replica_id"] or 0
+        least = given["min_replicas"] or 1
         remedy = "Replicas are numbered from 0."
         expect(index < total, "replica_id", f"below `num_replicas`, {total}", index, remedy)
         remedy = "Omit it for a majority."
@@ -184,7 +185,8 @@ def _is_plain(value: object) -> bool:
 
 def separate_outputs(trainer: Trainer, replica_id: int) -> None:
     """Give this replica its own log folder and checkpoint names, since all may write to one file system."""
-    folder, suffix = f"replica_{replica_id}", f"-replica{replica_id}"
+    folder = f"replica_{replica_id}"
+    suffix = f"-replica{replica_id}"
     for logger in trainer.loggers:
         if is_instance(logger, FILE_LOGGERS) and not logger.name.endswith(folder):
             # A new version for each start: a restarted replica must not overwrite its earlier log.

@@ -27,7 +27,8 @@ MARK = "\0tensor "
 
 MAX_HEADER_BYTES = 2**30
 
-LIMIT_FACTOR, LIMIT_BYTES = 256, 2**30
+LIMIT_FACTOR = 256
+LIMIT_BYTES = 2**30
 """A state is read up to this multiple of the receiver's model, and this many bytes more."""
 
 
@@ -171,10 +172,12 @@ def _pieces(tensors: Iterable[Tensor], piece_bytes: int) -> Iterator[list[tuple[
         begin = 0
         while size := min(room, tensor.nbytes - begin):
             parts.append((tensor, slice(begin, begin + size)))
-            begin, room = begin + size, room - size
+            begin = begin + size
+            room = room - size
             if not room:
                 yield parts
-                parts, room = [], piece_bytes
+                parts = []
+                room = piece_bytes
     if parts:
         yield parts
 

@@ -160,8 +160,10 @@ class HogwildStrategy(EqualReplicasStrategy):
         if num_processes is not None:
             expect_whole(num_processes, 1, "num_processes", "Omit it to use `devices`.")
             self.parallel_devices = [torch.device("cpu")] * num_processes
-        self.share_optimizer_state, self.share_buffers = share_optimizer_state, share_buffers
-        self.update_filter, self.threads_per_process = update_filter, threads_per_process
+        self.share_optimizer_state = share_optimizer_state
+        self.share_buffers = share_buffers
+        self.update_filter = update_filter
+        self.threads_per_process = threads_per_process
         self.lockstep = lockstep
         self.shared: SharedModel | None = None
         self.delays: DelayRecord | None = None
@@ -169,7 +171,8 @@ class HogwildStrategy(EqualReplicasStrategy):
             None  # made later: spawned processes get no generator
         )
         self._replicas: list[OptimizerParameters] = []
-        self._next_look, self._threads_before = 0.0, 0
+        self._next_look = 0.0
+        self._threads_before = 0
         self._nonfinite_steps: list[int] = []
 
     def describe(self) -> str:
@@ -210,7 +213,8 @@ class HogwildStrategy(EqualReplicasStrategy):
 
     def take_over(self, replica: OptimizerParameters) -> None:
         """Watch the first steps of an optimizer for master weights, and for updates that it sends to other ranks."""
-        name, is_shared = type(self).__name__, self.share_optimizer_state
+        name = type(self).__name__
+        is_shared = self.share_optimizer_state
         remedy = "Change the settings of its groups instead."
         expected = "False when an optimizer is replaced during training"
         expect(not (is_shared and self.shared), "share_optimizer_state", expected, True, remedy)
@@ -368,7 +372,8 @@ class HogwildStrategy(EqualReplicasStrategy):
         """Return the delays of all ranks."""
         if self.delays is None:
             return {}
-        mean, largest = self.delays.mean_since_last_call(), self.delays.largest
+        mean = self.delays.mean_since_last_call()
+        largest = self.delays.largest
         return {"hogwild/delay_mean": mean, "hogwild/delay_max": float(largest)}
 
     # Evaluation, checkpoints, and the end.

@@ -104,7 +104,8 @@ class InitialStates:
                 created = optimizer.state.get(param, {}).get(key)
                 is_due = created is not None or bool(self._is_initialized[index])
             else:
-                created, is_due = None, param.requires_grad or param.grad is not None
+                created = None
+                is_due = param.requires_grad or param.grad is not None
             if not is_due:
                 continue
             self._file.allocate(index)
@@ -179,10 +180,13 @@ class SharedModel:
             named += module.named_buffers()
         self.names = [name for name, tensor in named if tensor.numel()]
         weights = [tensor for _, tensor in named]
-        self._module, self._buffers = module, dict(module.named_buffers()) if buffers else {}
-        states, self.initial_states = existing_states(optimizers), InitialStates(optimizers)
+        self._module = module
+        self._buffers = dict(module.named_buffers()) if buffers else {}
+        states = existing_states(optimizers)
+        self.initial_states = InitialStates(optimizers)
         self._parameters = list(module.parameters())
-        self._optimizers, self._num_params = optimizers, count_params(optimizers)
+        self._optimizers = optimizers
+        self._num_params = count_params(optimizers)
         table = Board.make_table(exchange.num_ranks)
         num_bytes = sum(tensor.nbytes for tensor in [*weights, *states, table])
         with shared_folder(exchange, num_bytes + self.initial_states.num_bytes) as folder:

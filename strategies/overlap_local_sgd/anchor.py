@@ -103,8 +103,11 @@ class AnchorRound(Round):
         may_log: Callable[[OptimizerParameters], bool],
     ) -> None:
         super().__init__(replica, settings)
-        self.holders, self.pullback, self.momentum = holders, pullback, momentum
-        self.scales_with_lr, self.may_log = scales_with_lr, may_log
+        self.holders = holders
+        self.pullback = pullback
+        self.momentum = momentum
+        self.scales_with_lr = scales_with_lr
+        self.may_log = may_log
         self.motions = [Motion() for _ in range(self.num_fragments)]
 
     def follow(self, tensors: list[Tensor]) -> None:
@@ -115,7 +118,8 @@ class AnchorRound(Round):
 
     def begin_step(self, may_differ: bool = False) -> None:
         """Let the anchor follow the parameters; new ones have no velocity."""
-        before, tensors = list(self.origin.weights), self.tensors
+        before = list(self.origin.weights)
+        tensors = self.tensors
         super().begin_step(may_differ)
         if same_tensors(before, tensors):
             return
@@ -130,7 +134,8 @@ class AnchorRound(Round):
     def synchronize(self, fragment: int) -> None:
         """Pull the parameters back, and start averaging them."""
         self._move_anchor(fragment)
-        motion, anchor = self.motions[fragment], self.origin.flats[fragment]
+        motion = self.motions[fragment]
+        anchor = self.origin.flats[fragment]
         parts = self._parts(self.tensors, fragment)
         models = FlatBuffers(parts) if self.feedback else motion.models
         models.pack(parts)
@@ -146,7 +151,8 @@ class AnchorRound(Round):
         # The learning rate at the start of a round: when it is finished depends on validation and checkpoints.
         lr = float(self.replica.optimizer.param_groups[0]["lr"])
         motion.scale = velocity_scale(lr, motion.lr) if self.scales_with_lr else 1.0
-        motion.lr, motion.mean = lr, self._start(models, fragment)
+        motion.lr = lr
+        motion.mean = self._start(models, fragment)
 
     def _measure(self, motion: Motion, models: FlatBuffers, anchor: FlatBuffers) -> None:
         """Count the round whose mean has arrived, and sample the one that ends, before the pullback."""

@@ -49,7 +49,8 @@ class DelayedRound(Round):
     def distances(self) -> list[Tensor | None]:
         """Measure the travelling fragment, which most rounds never need, and return the distances of all."""
         if (last := self.travelling) is not None and not last.is_measured:
-            origin, last.is_measured = self.origin.flats[last.fragment], True
+            origin = self.origin.flats[last.fragment]
+            last.is_measured = True
             self._moved[last.fragment] = flat_distance(
                 last.begun, origin, is_finite=self._is_finite
             )
@@ -73,7 +74,8 @@ class DelayedRound(Round):
         """Take the outer step for the fragment that has travelled, and start averaging the next one."""
         if self.num_fragments > 1:
             self.distances()  # the next boundary of the travelling fragment is yet to come
-        tensors, begun = self.tensors, self._commit()
+        tensors = self.tensors
+        begun = self._commit()
         self.meter.start(self.replica.num_steps)
         parts = self._parts(tensors, fragment)
         if begun is None or not begun.holds(parts):
@@ -109,7 +111,8 @@ class DelayedRound(Round):
         state: dict[str, Any] = {"outer": super().state_dict()}
         # Only a failure leaves one on its way. Without it the displacement counts in the next round of the fragment.
         if (arrived := self.travelling) is not None and arrived.mean.has_arrived:
-            state["fragment"], mean = arrived.fragment, arrived.mean.read()
+            state["fragment"] = arrived.fragment
+            mean = arrived.mean.read()
             state["positions"] = positions(arrived.tensors, self.tensors)
             if any(map(is_sharded, arrived.tensors)):
                 # By parameter, so that the state can be sharded anew.
@@ -123,12 +126,14 @@ class DelayedRound(Round):
 
     def load_state_dict(self, state: Mapping[str, Any]) -> bool:
         """Restore :meth:`state_dict`, and tell whether all of it could be used."""
-        tensors, self.travelling = self.tensors, None
+        tensors = self.tensors
+        self.travelling = None
         if not super().load_state_dict(state["outer"]):
             return False
         if "fragment" in state:
             indices = state["positions"] if "positions" in state else range(state["num_tensors"])
-            tensors, fragment = [tensors[index] for index in indices], state["fragment"]
+            tensors = [tensors[index] for index in indices]
+            fragment = state["fragment"]
             mean = FlatBuffers(self._parts(tensors, fragment))
             if "means" in state or any(map(is_sharded, tensors)):
                 saved = state.get("means") or self._by_parameter(state["mean"], tensors, fragment)

@@ -40,7 +40,8 @@ EvaluatedModel: TypeAlias = Literal["mean", "anchor", "local"]
 _OuterRule: TypeAlias = Literal["auto", "average", "delayed_average", "nesterov", "adam"]
 _StatePolicy: TypeAlias = Literal["auto", "match", "keep"]
 
-PULLBACK, ANCHOR_MOMENTUM = 0.6, 0.7
+PULLBACK = 0.6
+ANCHOR_MOMENTUM = 0.7
 
 
 @check_arguments
@@ -216,7 +217,8 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         expect(valid, "anchor_momentum", "in [0, 1)", anchor_momentum, remedy)
         expect_whole(warmup_steps, 0, "warmup_steps", "The default is 0.")
         self.scale_velocity_with_lr = scale_velocity_with_lr
-        self.warmup_steps, self.in_background = warmup_steps, overlap
+        self.warmup_steps = warmup_steps
+        self.in_background = overlap
         self.eval_model = eval_model
         if not callable(outer_optimizer):
             remedy = (
@@ -292,7 +294,8 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
     def _describe(self) -> MessageLike:
         waits = "" if self.in_background else ", without overlap"
         drift = self._describe_drift()
-        begin, parts = describe_warm_up(self.warmup_steps), self._describe_exchange()
+        begin = describe_warm_up(self.warmup_steps)
+        parts = self._describe_exchange()
         if not self._has_anchor:
             step = "with a delay"
             if self.make_outer is not None:

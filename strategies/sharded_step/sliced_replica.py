@@ -103,7 +103,8 @@ class SlicedReplica(OptimizerParameters):
         self, index: int, optimizer: Optimizer, exchange: AllToAll, names: Mapping[int, str]
     ) -> None:
         super().__init__(index, optimizer)
-        self.exchange, self.names = exchange, names
+        self.exchange = exchange
+        self.names = names
         self.has_slices = False
         self._is_gathered = False
         self._trained: list[Tensor] = []
@@ -120,7 +121,8 @@ class SlicedReplica(OptimizerParameters):
         """The parameters that can have a gradient, the same on all ranks."""
         trained = [tensor for tensor in self.listed if tensor.requires_grad]
         if not same_tensors(trained, self._trained):
-            self._trained, self._views = trained, WeightViews([])
+            self._trained = trained
+            self._views = WeightViews([])
             self._gradients = GradientSlices(trained, self.exchange, self.names)
             self._slices = {tensor: self._slice(tensor) for tensor in trained}
         return self._trained
@@ -149,7 +151,8 @@ class SlicedReplica(OptimizerParameters):
         if len(addresses) < len(self._trained):
             self._views = WeightViews([])
         elif addresses != self._views.addresses:
-            weights, table = [x.detach() for x in self._trained], self._table
+            weights = [x.detach() for x in self._trained]
+            table = self._table
             self._views = WeightViews(
                 addresses, table.slices_of(weights, self.exchange.rank), table.parts_of(weights)
             )
@@ -254,7 +257,8 @@ class SlicedReplica(OptimizerParameters):
 
     def list_slices(self) -> None:
         """Let the optimizer list slices in the place of the parameters, with the states of these."""
-        states, groups = self.optimizer.state, self.optimizer.param_groups
+        states = self.optimizer.state
+        groups = self.optimizer.param_groups
         for param, piece in self._slices.items():
             if param in states:
                 state = states.pop(param)
@@ -270,7 +274,8 @@ class SlicedReplica(OptimizerParameters):
         self._is_gathered = False
         if self._listed is None:
             return
-        states, groups = self.optimizer.state, self.optimizer.param_groups
+        states = self.optimizer.state
+        groups = self.optimizer.param_groups
         # A group that was added in the step has its own parameters.
         for group, params in zip(groups, self._listed, strict=False):
             group["params"] = params
@@ -280,7 +285,8 @@ class SlicedReplica(OptimizerParameters):
                 states[param] = self._sliced_states[param] = states.pop(piece)
         if self._stand_in is not None:
             states.pop(self._stand_in, None)
-        self._listed, self.has_slices = None, False
+        self._listed = None
+        self.has_slices = False
 
     # Checkpoints.
 

@@ -166,7 +166,9 @@ class StoSign(SignCompressor):
             clip,
             "Omit it to give gradients beyond b a deterministic sign.",
         )
-        self.multiplier, self.smoothing, self.clip = multiplier, smoothing, clip
+        self.multiplier = multiplier
+        self.smoothing = smoothing
+        self.clip = clip
 
     def __repr__(self) -> str:
         clip = "" if self.clip is None else f", clip={self.clip:g}"
@@ -209,7 +211,8 @@ class Sign(SignCompressor):
 
     def draw(self, gradient: Tensor, generator: torch.Generator) -> Tensor:
         """Return the signs."""
-        signs, is_zero = gradient > 0, gradient == 0
+        signs = gradient > 0
+        is_zero = gradient == 0
         # Zeros are common where layers are not used, and −1 for all of them would be a drift.
         if not gradient.is_cpu:  # counting the zeros would wait for the device
             return torch.empty_like(signs).random_(generator=generator).where(is_zero, signs)
@@ -255,7 +258,8 @@ class ProxSign(Sign):
         self.penalty = checked_penalty(regularizer, strength, l2_strength, bounds)
         expect_switch(clamp_at_zero, "clamp_at_zero")
         self.penalty.check_num_sampled(num_sampled)
-        self.clamp_at_zero, self._num_sampled = clamp_at_zero, num_sampled
+        self.clamp_at_zero = clamp_at_zero
+        self._num_sampled = num_sampled
         self._signs: list[Tensor] = []
 
     def __repr__(self) -> str:
@@ -336,7 +340,9 @@ class DPSign(SignCompressor):
         )
         # Other data can turn a whole clipped gradient round, be it alone or one of a sum.
         self.sigma = gaussian_sigma(epsilon, delta, 2 * clip, calibration)
-        self.epsilon, self.delta, self.clip = epsilon, delta, clip
+        self.epsilon = epsilon
+        self.delta = delta
+        self.clip = clip
         self.adds_micro_batches = unit == "micro_batch"
         self.ledger = PrivacyLedger()
 

@@ -68,8 +68,11 @@ class SignVote:
         feedback_rule: FeedbackRule = "scaled",
         weights: VoteWeights | None = None,
     ) -> None:
-        self.rank, self.num_ranks, self.ties = rank, num_ranks, ties
-        self.error_feedback, self.feedback_rule = error_feedback, feedback_rule
+        self.rank = rank
+        self.num_ranks = num_ranks
+        self.ties = ties
+        self.error_feedback = error_feedback
+        self.feedback_rule = feedback_rule
         self.weights = weights
         self.numel = 0
         self._tied: tuple[Tensor, int] | None = None  # packed, and how many of the bits count
@@ -117,7 +120,9 @@ class SignVote:
         if numel == self.numel and self._loaded is None:
             return
         whole = self._loaded if self._loaded is not None else self.whole_memory(exchange, step)
-        self.numel, self._loaded, self._memory = numel, None, None
+        self.numel = numel
+        self._loaded = None
+        self._memory = None
         # Outcomes are bytes and residuals numbers: a checkpoint may be of the other setting.
         is_own = whole is not None and whole.is_floating_point() == self.error_feedback
         if whole is not None and is_own and self.remembers:
@@ -254,7 +259,8 @@ class SignVote:
                 signs[packed] = pack_signs(sent)
             return signs
         for coordinates, _ in _blocks(memory, own):
-            part, mean = memory[coordinates], margins(coordinates, num_votes)
+            part = memory[coordinates]
+            mean = margins(coordinates, num_votes)
             part += mean if used is None else mean.where(used[coordinates], 0.0)
         scale = mean_magnitude(memory, used)
         for coordinates, packed in _blocks(memory, own):

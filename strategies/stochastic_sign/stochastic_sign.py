@@ -208,11 +208,15 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         expect(fits, "vote_decay", "in [0, 1]", vote_decay, f"The default is {VOTE_DECAY}.")
         if vote_weights == "equal" and vote_decay != VOTE_DECAY:
             warn_no_effect("`vote_decay` has no effect with equal votes: set `vote_weights`.")
-        self.error_feedback, self.ties, self.feedback_rule = error_feedback, ties, feedback_rule
-        self.vote_weights, self.vote_decay = vote_weights, vote_decay
+        self.error_feedback = error_feedback
+        self.ties = ties
+        self.feedback_rule = feedback_rule
+        self.vote_weights = vote_weights
+        self.vote_decay = vote_decay
         self._votes: list[SignVote] = []
         self._widths: list[NoiseWidths] = []
-        self._seed, self._has_warned = 0, False
+        self._seed = 0
+        self._has_warned = False
         self._found: dict[str, float] = {}
         self._logged_shares: dict[str, float] = {}
         self._zeroed = ZeroedEntries(None)
@@ -287,8 +291,10 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         self._votes = [self._make_vote() for _ in self.replicas]
         self._widths = [NoiseWidths() for _ in self.replicas]
         # `seed_everything` gives all ranks one seed, from which each makes its own.
-        self._seed, self._has_warned = torch.initial_seed() % 2**63, False
-        self._found, self._logged_shares = {}, {}
+        self._seed = torch.initial_seed() % 2**63
+        self._has_warned = False
+        self._found = {}
+        self._logged_shares = {}
         self._zeroed = ZeroedEntries(self.exchange)
         self._worker_hooks = self._make_worker_hooks()
         if self._private is not None:
@@ -347,7 +353,8 @@ class StochasticSignStrategy(GradientAggregationStrategy):
             self._votes[replica.index].forget(spans(reloaded, replica.tensors))
 
     def _carry_over(self, replica: OptimizerParameters, before: list[Tensor]) -> None:
-        vote, widths = self._votes[replica.index], self._widths[replica.index]
+        vote = self._votes[replica.index]
+        widths = self._widths[replica.index]
         if vote.remembers and self.exchange is not None:
             self.exchange.expect_no_gradients(replica.num_steps)
         if (memory := vote.whole_memory(self.exchange, replica.num_steps)) is not None:
@@ -391,7 +398,8 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         return result, used
 
     def _vote(self, replica: GradientReplica, rows: Tensor) -> tuple[Tensor | None, list[bool]]:
-        vote, num_rows = self._votes[replica.index], len(rows)
+        vote = self._votes[replica.index]
+        num_rows = len(rows)
         vote.fit(replica.gradients.numel, self.exchange, replica.num_steps)
         measured = measure_sizes(replica, rows, self.compressor)
         is_finite = measured.isfinite().all(dim=1)
@@ -400,7 +408,8 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         num_faulty = num_rows - len(usable) - replica.num_absent
         # As between ranks: in a mean, one outlier would drown all other votes in noise.
         sizes = common_widths(measured.where(is_finite[:, None], 0.0))
-        widths, has_widths = self._widths[replica.index], self.compressor.width_rule is not None
+        widths = self._widths[replica.index]
+        has_widths = self.compressor.width_rule is not None
         agreed = widths.agree(replica, self.exchange, sizes) if has_widths else None
         draw = self._prepare_draws(replica, usable, agreed)
         num_absent = replica.num_absent
@@ -409,7 +418,8 @@ class StochasticSignStrategy(GradientAggregationStrategy):
             for row in usable[1:]:
                 usable[0] += row
             usable = usable[:1]
-            num_rows, num_faulty = 1, int(is_empty and num_faulty > 0)
+            num_rows = 1
+            num_faulty = int(is_empty and num_faulty > 0)
             num_absent = int(is_empty and not num_faulty)
         weights_rows = vote.weights is not None and self._micro_batches_vote
         if weights_rows:
@@ -435,9 +445,11 @@ class StochasticSignStrategy(GradientAggregationStrategy):
             widths.update(replica, all_sizes, self.compressor)
             return None, used
         unused = self._unused(replica, vote, used)
-        coins, has_voted = self._generator(replica, "ties"), [not note for note in notes]
+        coins = self._generator(replica, "ties")
+        has_voted = [not note for note in notes]
         if weights_rows:
-            digits, has_voted = [list(planes)], is_usable
+            digits = [list(planes)]
+            has_voted = is_usable
         outcome = vote.decide(digits, num_votes, unused, coins, has_voted)[None]
         if self.exchange is not None:
             outcome = self.exchange.all_gather(outcome[0], Purpose.GRADIENTS, replica.num_steps)

@@ -30,7 +30,8 @@ class VoteWeights:
     """
 
     def __init__(self, weighting: Weighting, decay: float) -> None:
-        self.weighting, self.decay = weighting, decay
+        self.weighting = weighting
+        self.decay = decay
         self._values: Tensor | None = None  # of shape (n, 1) or (n, s)
         self._has_voted = torch.empty(0)  # of shape (n, 1)
 
