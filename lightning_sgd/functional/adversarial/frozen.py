@@ -42,11 +42,15 @@ def frozen(
         mode: ``eval`` evaluates; ``train`` leaves dropout and batch normalisation as they are, and restores buffers.
         device: Of the inputs. Its random state is restored, like those of the CPU and the parameters' devices.
     """
-    parts = {} if module is None else {part: part.training for part in module.modules()}
-    params = [] if module is None else [p for p in module.parameters() if p.requires_grad]
-    buffers: list[Tensor] = [] if module is None or mode == "eval" else list(module.buffers())
+    if module is None:
+        module = nn.Module()  # which has nothing to restore
+    parts = {part: part.training for part in module.modules()}
+    params = [p for p in module.parameters() if p.requires_grad]
+    buffers: list[Tensor] = [] if mode == "eval" else list(module.buffers())
     copies = [buffer.clone() for buffer in buffers]
-    devices = {p.device for p in params} | ({device} if device else set())
+    devices = {p.device for p in params}
+    if device is not None:
+        devices.add(device)
     # `torch.Generator` of others is not restored, nor are the states of NumPy and Python.
     with torch_generators_kept(devices):
         try:

@@ -45,11 +45,10 @@ def separation_margin(inputs: Tensor, labels: Tensor | None = None, norm: Norm =
         NeurIPS 2020.
     """
     expect_one_of(norm, Norm, "norm")
-    remedy = "Pass one label per sample."
-    fits = labels is None or labels.shape == (len(inputs),)
-    shape = None if labels is None else tuple(labels.shape)
-    expect(fits, "labels", f"of shape ({len(inputs)},)", shape, remedy)
     if labels is not None:
+        shape = tuple(labels.shape)
+        remedy = "Pass one label per sample."
+        expect(shape == (len(inputs),), "labels", f"of shape ({len(inputs)},)", shape, remedy)
         is_labeled = labels.long() != IGNORE_INDEX
         inputs, labels = inputs[is_labeled], labels[is_labeled]
     rows = inputs.flatten(1) if inputs.ndim > 1 else inputs[:, None]

@@ -139,7 +139,8 @@ class FlatGradients:
                 tensor.grad = None
                 continue
             if (gradient := tensor.grad) is None:
-                gradient = tensor.grad = torch.empty_like(tensor)
+                gradient = torch.empty_like(tensor)
+                tensor.grad = gradient
             into.append(real(gradient) if gradient.is_complex() else gradient)
             source.append(view)
         foreach_copy_(into, source)

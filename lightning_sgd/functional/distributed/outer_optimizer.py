@@ -226,7 +226,8 @@ class OuterOptimizer:
             sources = [
                 old[x][k] if x in old else fragment_of(x, k, self.num_fragments) for x in tensors
             ]
-            flat = self.flats[k] = FlatBuffers(sources)
+            flat = FlatBuffers(sources)
+            self.flats[k] = flat
             flat.pack()
             flat.tensors = flat.views  # or it would keep the memory of the sources alive
             for tensor, view in zip(tensors, flat.views, strict=True):

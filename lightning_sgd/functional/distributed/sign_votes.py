@@ -83,7 +83,8 @@ def write_signs(out: Tensor, packed: Tensor, scale: Tensor | None = None) -> Non
         tensor([ 2., -2.,  2.])
     """
     table = _table(-1, out.dtype, out.device)
-    table = table if scale is None else table * scale
+    if scale is not None:
+        table = table * scale
     num_whole, rest = divmod(len(out), 8)
     for rows, part in chunks(out[: 8 * num_whole].view(-1, 8), packed[:num_whole]):
         torch.index_select(table, 0, part.int(), out=rows)

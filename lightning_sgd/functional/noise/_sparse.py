@@ -17,7 +17,8 @@ def _entries(tensor: Tensor) -> tuple[Tensor, Tensor]:
     tensor = tensor.detach().to_sparse_coo()
     values = tensor._values()
     rows = 0
-    values = torch.view_as_real(values.resolve_conj()) if values.is_complex() else values
+    if values.is_complex():
+        values = torch.view_as_real(values.resolve_conj())
     for index, size in zip(tensor._indices(), tensor.shape, strict=False):
         rows = rows * size + index
     width = math.prod(values.shape[1:])

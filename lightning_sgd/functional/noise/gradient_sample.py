@@ -119,7 +119,8 @@ class Coordinates(Columns):
         if (index := self.indices[number]) is None:
             return flattened(tensor)
         # Kept where the gradients are, so that it is copied once.
-        self.indices[number] = index = index.to(tensor.device)
+        index = index.to(tensor.device)
+        self.indices[number] = index
         return select_entries(tensor, index) if tensor.is_sparse else flattened(tensor)[index]
 
 

@@ -105,7 +105,8 @@ class CountSketch(Columns):
 
     def _signed(self, flat: Tensor) -> Tensor:
         """Copy to at least float32, padded to whole blocks, with random signs."""
-        self._signs = signs = self._signs.to(flat.device, wide_dtype([flat]))
+        signs = self._signs.to(flat.device, wide_dtype([flat]))
+        self._signs = signs
         signed = signs.new_zeros(-(-len(flat) // BLOCK) * BLOCK)
         for count, piece in enumerate(torch.split(flat, _PIECE)):
             begin = count * _SHIFT % _NUM_SHIFTS

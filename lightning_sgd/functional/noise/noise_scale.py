@@ -141,7 +141,12 @@ def noise_scale(noise: GradientNoise) -> NoiseScale:
     # An estimate of the trace from successive steps can be negative, though a variance cannot.
     s = max(noise.trace, 0.0)
     g = noise.gradient_sq
-    value = s / g if g > 0 else (math.inf if s > 0 else math.nan)
+    if g > 0:
+        value = s / g
+    elif s > 0:
+        value = math.inf
+    else:
+        value = math.nan
     if noise.num_pairs < 2 or not math.isfinite(s + g):
         return NoiseScale(value, 0.0, math.inf)
     # Fieller: all θ with (s − θg)² ≤ 4·Var(s − θg), a quadratic inequality. The factor corrects the jackknife for few

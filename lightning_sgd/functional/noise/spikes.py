@@ -140,7 +140,8 @@ class NormHistory:
         """Estimate, for the steps without a spike, the fraction that a threshold clips and their mean factor."""
         edge = BINS_PER_OCTAVE * math.log2(threshold)
         total = sum(self.histogram.values()) or 1
-        fraction = factor = 0.0
+        fraction = 0.0
+        factor = 0.0
         for index, count in self.histogram.items():
             fraction += count / total * min(max(index - edge, 0.0), 1.0)
             factor += count / total * 2 ** min((edge - index + 0.5) / BINS_PER_OCTAVE, 0.0)

@@ -146,9 +146,14 @@ def dyadic_tail_index(
     expect_one_of(dim, Literal[0] | None, "dim")
     if not isinstance(samples, Tensor):
         return tail_index_of(stream_sums(samples, MAX_LEVELS if levels is None else levels))
-    length = samples.numel() if dim is None else len(samples)
-    min_blocks = MIN_BLOCKS if dim is None else MIN_ROW_BLOCKS
-    levels = default_levels(length, min_blocks) if levels is None else levels
+    if dim is None:
+        length = samples.numel()
+        min_blocks = MIN_BLOCKS
+    else:
+        length = len(samples)
+        min_blocks = MIN_ROW_BLOCKS
+    if levels is None:
+        levels = default_levels(length, min_blocks)
     expect(
         1 <= levels <= 40 and length >> levels >= 1,
         "levels",

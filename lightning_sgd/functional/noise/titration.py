@@ -194,7 +194,8 @@ def titration_curve(
     expect_probes(probes)
     expect_layout(class_dim)
     with evaluating(model), torch.no_grad():
-        scale = input_scale(probes) if scale is None else scale
+        if scale is None:
+            scale = input_scale(probes)
         found = noisy_predictions(
             model, probes, scale, settings, class_dim=class_dim, reference=reference
         )

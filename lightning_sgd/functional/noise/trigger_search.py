@@ -245,7 +245,8 @@ class _Search:
         shape = tuple(self.inputs.shape[1:])
         num_classes = self.standard.num_classes
         sides = [size for size in self.mask_shape if size > 1]
-        sides = [28, 28] if sides == [784] else sides  # flattened by the data loader
+        if sides == [784]:
+            sides = [28, 28]  # flattened by the data loader
         shortest, longest = _VALIDATED_SIDES
         num_seen = len(self.references)
         reasons = {

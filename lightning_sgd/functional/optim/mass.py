@@ -218,5 +218,6 @@ def fused_mass_works(device_type: str, dtype: torch.dtype) -> bool:
         return False
     # 0.675 and 1.2 are no binary fractions, so the kernel may round in another order than the test does.
     tolerance = 4 * torch.finfo(dtype).eps
-    exact = (param / one - 0.675).abs() < tolerance, (buffer / one - 1.2).abs() < 2 * tolerance
-    return all(bool(near.all()) for near in exact)
+    param_error = (param / one - 0.675).abs()
+    buffer_error = (buffer / one - 1.2).abs()
+    return bool((param_error < tolerance).all() and (buffer_error < 2 * tolerance).all())

@@ -231,7 +231,8 @@ class SignProxSettings:
 
 def loss_gradient(param: Tensor, grad: Tensor, settings: SignProxSettings) -> Tensor:
     """Return the gradient of what is minimised, without the regulariser."""
-    grad = grad.neg() if settings.maximize else grad
+    if settings.maximize:
+        grad = grad.neg()
     return grad.add(param, alpha=settings.weight_decay) if settings.weight_decay else grad
 
 

@@ -62,14 +62,15 @@ def largest_hidden_factor(honest: Tensor, direction: Tensor, *, by_sum: bool) ->
     gram = total.cpu()
     distances = squared_distances(gram[:-1, :-1])
     squares = gram.diagonal()[:-1]
-    limit = distances.sum(dim=1).max() if by_sum else distances.max()
-    a = gram[-1, -1]
-    b = -gram[-1, :-1]
-    c = squares - limit
+    # Of the quadratics aγ² + 2bγ + c: one for each honest row, or their sum.
     if by_sum:
-        a = a * len(honest)
-        b = b.sum()
-        c = squares.sum() - limit
+        a = gram[-1, -1] * len(honest)
+        b = (-gram[-1, :-1]).sum()
+        c = squares.sum() - distances.sum(dim=1).max()
+    else:
+        a = gram[-1, -1]
+        b = -gram[-1, :-1]
+        c = squares - distances.max()
     # The larger root of each quadratic; γ must not exceed any of them.
     # A direction of zero, from equal honest rows, gives the factor zero instead of 0/0.
     roots = (-b + (b.square() - a * c).clamp_min(0.0).sqrt()) / a.clamp_min(1e-300)
@@ -110,9 +111,10 @@ def maximize(function: Callable[[float], float], num_evaluations: int) -> float:
         if attained > value:
             best = candidate
             value = attained
-            step = 2 * step if expanding else step
-            continue
-        expanding = False
-        sign = -sign
-        step = 0.8 * step
+            if expanding:
+                step *= 2
+        else:
+            expanding = False
+            sign = -sign
+            step *= 0.8
     return best

@@ -184,7 +184,8 @@ def network(groups: tuple[Hashable, ...]) -> tuple[Comparator, ...]:
         if asked[low] == asked[high]:
             continue  # the order within a group, or of places that are not needed, does not matter
         needed.append(Comparator(low, high, asked[low] is not None, asked[high] is not None))
-        asked[low] = asked[high] = ("inputs of", number)
+        asked[low] = ("inputs of", number)
+        asked[high] = asked[low]
     return tuple(reversed(needed))
 
 

@@ -81,7 +81,10 @@ class Factor:
 
     def holds(self, name: str, value: float, counts: Counts) -> bool:
         """Return whether a hypothesis predicts the value from the last comparison."""
-        if name not in self.last or (count := _count(name, counts)) is None:
+        if name not in self.last:
+            return False
+        count = _count(name, counts)
+        if count is None:
             return False
         before, total = self.last[name]
         if name == CONSTANT:
@@ -99,67 +102,135 @@ class Factor:
             divides: Whether it is the inverse of a number that divides a sum.
         """
         before = self.hypothesis
-        num, changes, turns, direction = self.course
-        if (count := _count(before, counts)) is None or not count.total:
+        count = _count(before, counts)
+        if count is None or not count.total:
             return 1.0  # without anything to count, the step has used a lower bound
-        holds, is_still = (self.holds(name, value, counts) for name in (before, CONSTANT))
+
+        # What the earlier batches say about this one.
+        holds = self.holds(before, value, counts)
+        is_still = self.holds(CONSTANT, value, counts)
         follows = before != CONSTANT
         was_confirmed = self.leads.get(before, 0) > 0
         is_new = not self.last
         previous = self.last.get(CONSTANT, [value])[0]
-        is_open = not holds and (follows or changes < _MAX_CHANGES)
-        names = dict.fromkeys([before, *_ON_HOST, *("/" + name for name in counts if is_open)])
-        # A schedule may meet a count by chance, so it takes two comparisons, unless the factor looks like a count.
         is_count = divides and _is_integer(1 / value) and _is_integer(1 / previous)
-        streaks = {name: self._compare(name, value, counts) for name in names}
-        shown = [x for x in names if streaks[x] >= (1 if is_count and x[0] == "/" else 2)]
-        step = 0 if is_still else (value > previous) - (value < previous)
-        changes = changes + abs(step)
-        turns = turns + (step * direction < 0)
-        self.course = num + 1, changes, turns, step or direction
+
+        # What this batch adds.
+        names = self._hypotheses(counts, holds=holds)
+        shown = self._shown(names, value, counts, is_count=is_count)
+        self._note_course(value, previous, is_still=is_still)
+        self._note_integer(value)
+
+        # A factor that follows a count may get another coefficient, as for each epoch, but not twice in a row.
+        is_first_miss = follows and not is_still and self.streaks.get(before) == -1
+        is_credible = _is_integer(1 / value / count.total) or was_confirmed
+        is_rescaled = is_first_miss and is_credible
+        if is_new:
+            if follows and not was_confirmed:
+                self.hypothesis = seems()
+        elif not holds and shown:
+            self.hypothesis = shown[0]
+        elif not holds and not is_rescaled:
+            is_lost = was_confirmed or self._follows_unknown_count(is_count=is_count)
+            self.hypothesis = UNTRACEABLE if is_lost and not is_still else CONSTANT
+        return self._update_corrections(before, names, counts, is_still=is_still)
+
+    def _hypotheses(self, counts: Counts, *, holds: bool) -> list[str]:
+        """Return those to compare with this batch; the counts that wait for a device only if the present one fails."""
+        _, changes, _, _ = self.course
+        is_schedule = self.hypothesis == CONSTANT and changes >= _MAX_CHANGES
+        names = [self.hypothesis, *_ON_HOST]
+        if not holds and not is_schedule:
+            names += ["/" + name for name in counts]
+        return list(dict.fromkeys(names))  # each one once, in their order
+
+    def _shown(
+        self, names: list[str], value: float, counts: Counts, *, is_count: bool
+    ) -> list[str]:
+        """Compare the factor with each hypothesis, and return those that it has followed for long enough."""
+        shown = []
+        for name in names:
+            # A schedule may meet a count by chance, so it takes two comparisons, unless the factor looks like a count.
+            enough = 1 if is_count and name.startswith("/") else 2
+            if self._compare(name, value, counts) >= enough:
+                shown.append(name)
+        return shown
+
+    def _note_course(self, value: float, previous: float, *, is_still: bool) -> None:
+        num, changes, turns, direction = self.course
+        if not is_still and value != previous:
+            new_direction = 1 if value > previous else -1
+            changes += 1
+            if new_direction == -direction:
+                turns += 1
+            direction = new_direction
+        self.course = num + 1, changes, turns, direction
+
+    def _note_integer(self, value: float) -> None:
         if self.integers is None or not (_is_integer(value) or _is_integer(1 / value)):
             self.integers = None
         elif value not in self.integers:
             self.integers = [*self.integers, value][:4]
-        # A factor that follows a count may get another coefficient, as for each epoch, but not twice in a row.
-        is_rescaled = follows and not is_still and self.streaks.get(before) == -1
-        is_rescaled &= was_confirmed or _is_integer(1 / value / count.total)
-        if is_new:
-            self.hypothesis = seems() if follows and not was_confirmed else before
-        elif not holds and (shown or not is_rescaled):
-            # An unknown count is an integer that goes up and down, or it roughly follows a known one.
-            is_erratic = len(self.integers or ()) > 3 and turns > max(2, num / 8, changes / 2)
-            is_lost = is_erratic or bool(is_count and turns and self.integers)
-            is_lost |= was_confirmed or max([0, *self.leads.values()]) > (0 if is_count else 2)
-            self.hypothesis = [*shown, UNTRACEABLE if is_lost and not is_still else CONSTANT][0]
+
+    def _follows_unknown_count(self, *, is_count: bool) -> bool:
+        """Return whether the factor is an integer that goes up and down, or roughly follows a known count."""
+        num, changes, turns, _ = self.course
+        num_earlier = num - 1
+        integers = self.integers or []
+        if len(integers) > 3 and turns > max(2, num_earlier / 8, changes / 2):
+            return True
+        if is_count and turns and integers:
+            return True
+        by_chance = 0 if is_count else 2
+        return any(lead > by_chance for lead in self.leads.values())
+
+    def _update_corrections(
+        self, before: str, names: list[str], counts: Counts, *, is_still: bool
+    ) -> float:
+        """Express the corrections relative to the present hypothesis, and return that from the one ``before``."""
         known = self.corrections
         correction = 1.0 if self.hypothesis == before else known.get(self.hypothesis, math.nan)
-        found = {name: x / correction for name, x in known.items() if is_still}
+        found = {name: x / correction for name, x in known.items()} if is_still else {}
+        is_first_batch = self.course[0] == 1
         used = _shared(relative(self.hypothesis, counts))
         for name in names:
             ratio = _shared(relative(name, counts)) / used
             earlier = known.get(name, 0) / correction
-            is_one = not num or math.isnan(correction) or math.isclose(ratio, earlier)
-            found[name] = ratio if is_one else math.nan
+            is_one_number = is_first_batch or math.isnan(correction) or math.isclose(ratio, earlier)
+            found[name] = ratio if is_one_number else math.nan
         self.corrections = {name: x for name, x in found.items() if not math.isnan(x)}
         return 1.0 if math.isclose(correction, 1) else correction
 
     def _compare(self, name: str, value: float, counts: Counts) -> int:
         """Compare the factor with a count; return the streak if it has changed with it, now and mostly before."""
-        if (count := _count(name, counts)) is None:
+        count = _count(name, counts)
+        if count is None:
             return 0
         is_exact = self.holds(name, value, counts)
         last = self.last.get(name)
         self.last[name] = [value, count.total]
-        streak = self.streaks.get(name, 0)
         if last is None:
             return 0
-        self.streaks[name] = max(streak, 0) + 1 if is_exact else min(streak, 0) - 1
-        if expected := _POWERS.get(name[0], 0) * math.log(abs((count.total or 1) / (last[1] or 1))):
-            is_near = abs(math.log(abs(value / last[0])) / expected - 1) < 0.25
-            is_counted = bool(count.total and last[1])
-            self.leads[name] = self.leads.get(name, 0) + (1 if is_near else -is_counted)
-        return self.streaks[name] if expected and self.leads[name] > 0 else 0
+        last_value, last_total = last
+        streak = self.streaks.get(name, 0)
+        if is_exact:
+            self.streaks[name] = max(streak, 0) + 1
+        else:
+            self.streaks[name] = min(streak, 0) - 1
+
+        # In logarithms, the change of the factor that the hypothesis predicts.
+        growth = (count.total or 1) / (last_total or 1)
+        expected = _POWERS.get(name[0], 0) * math.log(abs(growth))
+        if not expected:
+            return 0
+        observed = math.log(abs(value / last_value))
+        lead = self.leads.get(name, 0)
+        if abs(observed / expected - 1) < 0.25:
+            lead += 1
+        elif count.total and last_total:
+            lead -= 1
+        self.leads[name] = lead
+        return self.streaks[name] if lead > 0 else 0
 
 
 class FactorHistory:
@@ -175,10 +246,13 @@ class FactorHistory:
         self._forms: dict[str, dict[str, Any]] = state.setdefault("forms", {})
         self._keys = (f"{k} {name}" for k, name in enumerate(names))
         form = " ".join(names)
-        self._states = self._forms[form] = self._forms.pop(form, {})
+        # Inserting it again makes it the last form to be dropped.
+        self._states = self._forms.pop(form, {})
+        self._forms[form] = self._states
         if len(self._forms) > _MAX_FORMS:
             del self._forms[next(iter(self._forms))]
-        state["num_terms"] = num_terms if state.get("num_terms", num_terms) == num_terms else -1
+        if state.setdefault("num_terms", num_terms) != num_terms:
+            state["num_terms"] = -1
         self.has_one_form = len(self._forms) == 1 and state["num_terms"] >= 0
 
     def next_factor(
@@ -214,27 +288,43 @@ def apparent_hypothesis(
         is_division: Whether the step divides by its inverse.
     """
     divisor = abs(1 / value)
-    for name in counts if sizes else [LENGTH]:
-        if divisor <= 1 or (count := counts[name]()) is None:
+    if divisor <= 1:
+        return CONSTANT
+    names = list(counts) if sizes else [LENGTH]
+    for name in names:
+        count = counts[name]()
+        if count is None:
             continue
         if name == LENGTH and sizes and is_division and _is_integer(sizes[-1] / divisor):
             samples = counts[SAMPLES]()  # as in `errors.sum() / (2 * len(x))`
             if samples and _is_integer(divisor / samples.total):
                 return "/" + SAMPLES
-        # A count that differs between samples changes with the next batch, so a wrong guess is loud.
-        is_uneven = math.isnan(_shared(count.alone))
-        is_round = name in (ELEMENTS, LENGTH)  # as padded sizes and constants both are
-        totals = [count.total] if is_division or (is_uneven and not is_round) else []
-        if is_division and (name == ELEMENTS or (name == TARGETS and is_uneven)):
-            totals += sizes if name == ELEMENTS else [k * count.total for k in (2, 3, 4)]
+        totals = _plausible_divisors(name, count, sizes, is_division)
         if any(_equal(divisor, total) for total in totals):
             return "/" + name
     return CONSTANT
 
 
+def _plausible_divisors(
+    name: str, count: Count, sizes: Sequence[int], is_division: bool
+) -> list[float]:
+    """Return the divisors that suggest that a factor follows this count."""
+    # A count that differs between samples changes with the next batch, so a wrong guess is loud.
+    is_uneven = math.isnan(_shared(count.alone))
+    if not is_division:
+        is_round = name in (ELEMENTS, LENGTH)  # as padded sizes and constants both are
+        return [count.total] if is_uneven and not is_round else []
+    if name == ELEMENTS:
+        return [count.total, *sizes]
+    if name == TARGETS and is_uneven:
+        return [k * count.total for k in (1, 2, 3, 4)]
+    return [count.total]
+
+
 def relative(hypothesis: str, counts: Counts) -> Tensor | float | None:
     """Return the factor of each sample alone over that of the batch, if the hypothesis gives it."""
-    if (count := _count(hypothesis, counts)) is None:
+    count = _count(hypothesis, counts)
+    if count is None:
         return None
     return (count.at_least_one / (count.total or 1)) ** _POWERS.get(hypothesis[0], 0)
 
@@ -262,26 +352,12 @@ def unpadded_fractions(
     size = int(sizes[0])
     if not sizes.min() == sizes.max() > 1:
         return 1.0, False
-    history["varies"] = history.get("varies") or history.setdefault("size", size) != size
-    fits = fills = False
-    followed = None
+    if not history.get("varies"):
+        first_size = history.setdefault("size", size)
+        history["varies"] = size != first_size
+    # Shifted labels have one position less than the inputs.
     choices = {f"{name}-{k}": x - k for name, x in lengths.items() for k in (0, 1)}
-    for name, own in choices.items():  # shifted labels have one position less than the inputs
-        longest = int(own.max())
-        unit = float((targets / own).nan_to_num(0).max())
-        if (
-            targets.any()
-            and targets.min() < size
-            and targets.allclose((own * unit).clamp(max=size))
-        ):
-            fits = True
-            fills = fills or round(longest * unit) == size
-            history["unit"] = [name, unit]
-        first = history.setdefault(name, [size, longest])
-        history[name] = first if first and size * first[1] == first[0] * longest else None
-        if history[name] and history["varies"]:
-            followed = own / longest
-            history["unit"] = [name, size / longest]
+    fits, fills, followed = _match_lengths(targets, size, choices, history)
     # A collator that pads to a fixed size does so for a sample alone too.
     was_padded = history.get("is_padded")
     if history["varies"]:
@@ -296,9 +372,45 @@ def unpadded_fractions(
         return followed, has_changed
     # Only more targets than a sample has positions show unmasked padding; fewer are ignored targets.
     history["is_unmasked"] = not fits and (followed is not None or history.get("is_unmasked"))
+    if history["is_unmasked"]:
+        return None, has_changed
+    if fits:
+        return targets / size, has_changed
     name, unit = history.get("unit", ["", 0])
-    known = targets if fits else targets.maximum(choices.get(name, targets) * unit).clamp(max=size)
-    return None if history["is_unmasked"] else known / size, has_changed
+    positions = choices.get(name, targets) * unit
+    return targets.maximum(positions).clamp(max=size) / size, has_changed
+
+
+def _match_lengths(
+    targets: Tensor, size: int, choices: Mapping[str, Tensor], history: dict[str, Any]
+) -> tuple[bool, bool, Tensor | None]:
+    """Compare a term that has ``size`` elements per sample with each choice of the samples' lengths.
+
+    Returns:
+        Whether the targets are proportional to some lengths, and whether the longest sample then fills the term. Third,
+        the lengths over the longest one, if the size has always followed that.
+    """
+    fits = False
+    fills = False
+    followed = None
+    for name, own in choices.items():
+        longest = int(own.max())
+        unit = float((targets / own).nan_to_num(0).max())
+        has_gaps = targets.any() and targets.min() < size
+        if has_gaps and targets.allclose((own * unit).clamp(max=size)):
+            fits = True
+            fills = fills or round(longest * unit) == size
+            history["unit"] = [name, unit]
+        first = history.setdefault(name, [size, longest])
+        if first is None:
+            continue
+        first_size, first_longest = first
+        if size * first_longest != first_size * longest:
+            history[name] = None
+        elif history["varies"]:
+            followed = own / longest
+            history["unit"] = [name, size / longest]
+    return fits, fills, followed
 
 
 def must_check_padding(history: dict[str, Any], size: int, divides: bool) -> bool:
@@ -308,14 +420,17 @@ def must_check_padding(history: dict[str, Any], size: int, divides: bool) -> boo
         size: Number of its elements per sample.
         divides: Whether the step divides by that number.
     """
-    history["age"] = age = history.get("age", -1) + 1
+    age = history.get("age", -1) + 1
+    history["age"] = age
     is_open = divides if history.get("is_padded") else size != history.get("size")
     return is_open or age % 256 < 8 or bool(history.get("is_unmasked"))
 
 
 def _count(hypothesis: str, counts: Counts) -> Count | None:
+    if hypothesis == CONSTANT:
+        return Count(1, 1.0)
     name = hypothesis[1:]
-    return Count(1, 1.0) if hypothesis == CONSTANT else counts[name]() if name in counts else None
+    return counts[name]() if name in counts else None
 
 
 def _shared(values: Tensor | float | None) -> float:

@@ -66,7 +66,9 @@ def reduction_of(kwargs: Mapping[str, Any]) -> str:
     reduce = kwargs.get("reduce")
     if average is None and reduce is None:
         return str(kwargs.get("reduction", "mean"))
-    return "none" if reduce is False else "sum" if average is False else "mean"
+    if reduce is False:
+        return "none"
+    return "sum" if average is False else "mean"
 
 
 def elements_of(

@@ -145,7 +145,8 @@ def _pull(
         masses = target.float()
         if label_smoothing:
             masses = masses * (1 - label_smoothing) + label_smoothing / target.shape[1]
-        masses = masses if weight is None else masses * _of_classes(weight, masses)
+        if weight is not None:
+            masses = masses * _of_classes(weight, masses)
         return probabilities * masses.sum(dim=1, keepdim=True) - masses
     index = target.long().unsqueeze(1)
     if weight is None and not label_smoothing and has_no_holes(target, ignore_index):
@@ -157,7 +158,8 @@ def _pull(
         return probabilities.scatter_add_(1, index, -ones.expand(index.shape)).mul_(counts)
     masses = torch.full_like(probabilities, label_smoothing / probabilities.shape[1])
     masses.scatter_add_(1, index, torch.full_like(masses[:, :1], 1 - label_smoothing))
-    masses = masses if weight is None else masses * _of_classes(weight, masses)
+    if weight is not None:
+        masses = masses * _of_classes(weight, masses)
     return (probabilities * masses.sum(dim=1, keepdim=True) - masses) * counts
 
 

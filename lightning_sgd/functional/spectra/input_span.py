@@ -50,7 +50,8 @@ def input_span_projector(gram: Tensor, tol: float | None = None) -> Tensor:
                 [0.4800, 0.6400]], dtype=torch.float64)
     """
     size = gram.shape[-1]
-    tol = size * torch.finfo(gram.dtype).eps if tol is None else tol
+    if tol is None:
+        tol = size * torch.finfo(gram.dtype).eps
     identity = torch.eye(size, dtype=gram.dtype, device=gram.device)
     # Most hidden layers get inputs of full rank. A Cholesky decomposition proves that in a small part of the time of
     # eigenvalues, because the trace is no smaller than the largest of them.
@@ -155,7 +156,8 @@ class InputGram:
 def _patches(x: Tensor, conv: _ConvNd) -> Iterator[Tensor]:
     """Yield views of the patches of a few samples, of shape (groups, samples, positions…, channels, kernel…)."""
     num_dims = len(conv.kernel_size)
-    x = x if x.ndim == num_dims + 2 else x[None]
+    if x.ndim != num_dims + 2:
+        x = x[None]
     mode = "constant" if conv.padding_mode == "zeros" else conv.padding_mode
     each = x[:1].numel()
     for part in x.split(max(1, MAX_ELEMENTS // max(1, each))):

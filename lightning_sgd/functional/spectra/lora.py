@@ -103,29 +103,41 @@ def pair_factors(shapes: Mapping[str, Sequence[int]]) -> Iterator[FactorPair]:
         if len(shape) == 3 and BASE in name
     }
     for a in shapes:
-        if not (match := FACTOR.search(a)) or match[0] not in PARTNERS:
+        match = FACTOR.search(a)
+        if match is None or match[0] not in PARTNERS:
             continue
         prefix, suffix = a[: match.start()], a[match.end() :]
         b = prefix + PARTNERS[match[0]] + suffix
         # AdaLoRA has a third factor, so its update is not B·A.
         if min(len(shapes[a]), len(shapes.get(b, ()))) < 2 or f"{prefix}lora_E{suffix}" in shapes:
             continue
-        # Bare parameters may be laid out for `x @ A @ B`. If both products exist, r is the smaller inner dimension.
+        # Bare parameters may be laid out for `x @ A @ B`.
         orders = [(b, a)] if suffix else [(b, a), (a, b)]
-        products = [
-            (shapes[right][0], left, right)
-            for left, right in orders
-            if math.prod(shapes[left][1:]) == shapes[right][0] > 0
-        ]
-        if products:
-            rank, left, right = min(products, key=lambda product: product[0])
-            shape = shapes[left][0], math.prod(shapes[right][1:])
-            layer = prefix.rstrip(".")
-            adapter = suffix.removesuffix(".weight").lstrip(".")
-            pair = FactorPair(f"{prefix}lora_BA{suffix}", layer, adapter, left, right, shape, rank)
-            stack = (prefix.partition(BASE)[0].rstrip("."), *sorted(shape))
-            num_experts = stacks.get(stack, 1) if len(shapes[a]) == 2 else 1
-            yield from pair.split(num_experts if num_experts and rank % num_experts == 0 else 1)
+        order = _order_of_product(orders, shapes)
+        if order is None:
+            continue
+        left, right = order
+        rank = shapes[right][0]
+        shape = shapes[left][0], math.prod(shapes[right][1:])
+        layer = prefix.rstrip(".")
+        adapter = suffix.removesuffix(".weight").lstrip(".")
+        pair = FactorPair(f"{prefix}lora_BA{suffix}", layer, adapter, left, right, shape, rank)
+        stack = (prefix.partition(BASE)[0].rstrip("."), *sorted(shape))
+        num_experts = stacks.get(stack, 0)
+        has_experts = len(shapes[a]) == 2 and num_experts > 0 and rank % num_experts == 0
+        yield from pair.split(num_experts if has_experts else 1)
+
+
+def _order_of_product(
+    orders: Sequence[tuple[str, str]], shapes: Mapping[str, Sequence[int]]
+) -> tuple[str, str] | None:
+    """Return the order in which two factors can be multiplied. If both can, r is the smaller inner dimension."""
+    ranks = {}
+    for left, right in orders:
+        rank = shapes[right][0]
+        if rank > 0 and math.prod(shapes[left][1:]) == rank:
+            ranks[left, right] = rank
+    return min(ranks, key=ranks.__getitem__, default=None)
 
 
 def product_core(left: Tensor, right: Tensor) -> Tensor:

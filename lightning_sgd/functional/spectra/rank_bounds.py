@@ -70,7 +70,12 @@ def sgd_transfer(
         0.95
     """
     # torch adds coupled decay to the gradient, so it enters the momentum buffer; decoupled decay does not.
-    shrink, coupled = (1 - lr * weight_decay, 0.0) if decoupled else (1.0, weight_decay)
+    if decoupled:
+        shrink = 1 - lr * weight_decay
+        coupled = 0.0
+    else:
+        shrink = 1.0
+        coupled = weight_decay
     vw = (1 - dampening) * coupled * shrink
     vv = momentum
     if nesterov:

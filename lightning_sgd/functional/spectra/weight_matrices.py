@@ -203,8 +203,9 @@ def _warn_skipped(failures: Mapping[str, object]) -> None:
     if failures:
         (name, error), *others = failures.items()
         reason = str(error).split("\n")[0].split(". ")[0].removesuffix(".")
+        more = f" and {len(others)} more matrices" if others else ""
         warn_outside_intended_use(
-            f"The rank of `{name}`{f' and {len(others)} more matrices' * bool(others)} is not measured: {reason}. "
+            f"The rank of `{name}`{more} is not measured: {reason}. "
             "Convert or initialize the layer first, or name it in `exclude`."
         )
 

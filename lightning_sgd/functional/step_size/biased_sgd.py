@@ -251,7 +251,8 @@ class Step:
         lam = self.lam(excess)
         nu = self.slope(excess)
         total = self.U * (1 + excess + lam * problem.m11) + 2 * lam * problem.G2
-        total += self._zeta(excess) * self.c**2 if self.c and excess else 0.0
+        if self.c and excess:
+            total += self._zeta(excess) * self.c**2
         if nu >= 0:
             # ν < 0 is replaced by 0 and λ grows by w: w·growth + U·ν²/w is lowest at w = −ν·√(U/growth), which is put
             # in below.

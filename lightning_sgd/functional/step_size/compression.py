@@ -133,7 +133,9 @@ def compression_sums(gradients: Iterable[Tensor], compress: Compressor) -> Tenso
 def relative_error(sums: Sequence[float]) -> float:
     """Divide the length of the error by the length of the gradient; 0 for 0/0."""
     u2, e2, _ = sums
-    return math.sqrt(e2 / u2) if u2 > 0 else (0.0 if e2 == 0 else math.inf)
+    if u2 > 0:
+        return math.sqrt(e2 / u2)
+    return 0.0 if e2 == 0 else math.inf
 
 
 def cosine(sums: Sequence[float]) -> float:

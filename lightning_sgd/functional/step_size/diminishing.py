@@ -185,8 +185,13 @@ def diminishing_steps(
     expect_one_of(form, StepForm, "form", "The default is smooth.")
     expect_one_of(theorem, Theorem, "theorem", "The default is serial.")
     if alpha is None:
-        # The doubling form lies between α/2 and α, so it takes α = 8 to keep α_t ≥ 4.
-        alpha = SMALLEST_ALPHA * (2 if form == "doubling" else 1) if theorem != "serial" else 2.0
+        if theorem == "serial":
+            alpha = 2.0
+        elif form == "doubling":
+            # The doubling form lies between α/2 and α, so it takes α = 8 to keep α_t ≥ 4.
+            alpha = 2 * SMALLEST_ALPHA
+        else:
+            alpha = SMALLEST_ALPHA
     expect(
         math.isfinite(alpha) and alpha > 0, "alpha", "a positive number", alpha, "Use the default."
     )
