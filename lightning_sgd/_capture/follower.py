@@ -128,23 +128,29 @@ class Follower(TorchFunctionMode):
     def _follow(self, call: Call) -> Sequence[Origin | None]:
         name = call.name
         num = len(call.results)
-        known = [(x, o) for x in operands_of(call.args, call.kwargs) if (o := self.origin(x))]
+        origins = ((x, self.origin(x)) for x in operands_of(call.args, call.kwargs))
+        known = [(x, origin) for x, origin in origins if origin]
         if not known or name.startswith("new") or name.endswith("_like"):  # these take no values
             return [None] * num
         combines = name in JOINS or name == "setitem" or is_elementwise(name)
         if any(origin.merges and (combines or x is call.args[0]) for x, origin in known):
-            return [_MERGED if rule_of(name) and name not in STATISTICS else None] * num
+            stays_merged = rule_of(name) and name not in STATISTICS
+            return [_MERGED if stays_merged else None] * num
         if name not in JOINS and all(x.dim is None and not x.merges for _, x in known):
             common = reduce(and_, (origin.rows[0] for _, origin in known))
             if common and (name != "setitem" or self.origin(call.args[0])):
                 return [Origin((common,))] * num  # whatever is computed from one item belongs to it
         # Loops over rows make a call per row, so these two take no detour through a tensor of all rows.
         first = self.origin(call.args[0])
-        if name == "setitem" and (value := self.origin(call.args[2])) and value.dim is None:
-            return [_with_row(first, call.args[0], call.args[1], value.rows[0])]
-        is_row = name == "getitem" and type(row := call.args[1]) is int
+        if name == "setitem":
+            target, index, written = call.args[:3]
+            value = self.origin(written)
+            if value and value.dim is None:
+                return [_with_row(first, target, index, value.rows[0])]
+        is_row = name == "getitem" and type(call.args[1]) is int
         if is_row and first and first.dim == 0 and not first.sizes:
-            return [Origin((first.rows[row],)) if first.rows[row] else None]
+            candidates = first.rows[call.args[1]]
+            return [Origin((candidates,)) if candidates else None]
         rows = _Rows(call, self.origin, known)
         return [
             None if x is None else rows.origin(x, each)
@@ -233,24 +239,48 @@ class _Rows:
         ids = owners.ids()
         if ids is None or not ids.numel() or (name in STATISTICS and result.ndim < 2):
             return None  # a number per row, such as a length, may be sorted apart from the batch
-        if (owner := sole_owner(ids := ids.cpu())) is not None and owner >= 0:
-            # One item is a row where a join or a filter leaves only that one, and otherwise a whole.
-            keeps = (
-                result.ndim == source.ndim
-                if self._selects
-                else length == 1 and result.shape[dim:][:1] == (1,)
-            )
-            dim = join_dim(self.call) if self._is_join else dim if keeps else None
-            return self._of_column(
-                ids.flatten().expand(1 if dim is None else result.shape[dim]), dim
-            )
+        ids = ids.cpu()
+        owner = sole_owner(ids)
+        if owner is not None and owner >= 0:
+            dim = self._dim_of_one_item(result)
+            num_rows = 1 if dim is None else result.shape[dim]
+            return self._of_column(ids.flatten().expand(num_rows), dim)
+        found = self._find_column(ids)
+        if found is None:
+            return _MERGED if self._mixes_rows(result) else None
+        column, dim = found
+        if may_differ or len(column) == length:
+            return self._of_column(column, dim)
+        return None
+
+    def _dim_of_one_item(self, result: Tensor) -> int | None:
+        """One item is a row where a join or a filter leaves only that one, and otherwise a whole."""
+        if self._is_join:
+            return join_dim(self.call)
+        source, dim = self._source or (result, None)
+        if dim is None:
+            return None
+        if self._selects:
+            is_row = result.ndim == source.ndim
+        else:
+            is_row = source.shape[dim] == 1 and result.shape[dim:][:1] == (1,)
+        return dim if is_row else None
+
+    def _find_column(self, ids: Tensor) -> tuple[Tensor, int] | None:
+        """Return the owners along the first dimension in which no slice has several, and that dimension."""
         varying = [dim for dim, size in enumerate(ids.shape) if size != 1]
         for dim in varying:
-            column = reduced(ids, [x for x in varying if x != dim], self._merge).flatten()
+            others = [other for other in varying if other != dim]
+            column = reduced(ids, others, self._merge).flatten()
             if column.min() > SEVERAL:
-                return self._of_column(column, dim) if may_differ or len(column) == length else None
-        is_mixed = name in ("setitem", "cat") or (is_elementwise(name) and self._is_aligned)
-        return _MERGED if is_mixed and result.ndim and name not in STATISTICS else None
+                return column, dim
+        return None
+
+    def _mixes_rows(self, result: Tensor) -> bool:
+        name = self.call.name
+        if result.ndim == 0 or name in STATISTICS:
+            return False
+        return name in ("setitem", "cat") or (is_elementwise(name) and self._is_aligned)
 
     def _of_column(self, column: Tensor, dim: int | None) -> Origin | None:
         """Read the numbers along the dimension of the rows; for concatenated pieces, there is one per element."""
@@ -259,7 +289,9 @@ class _Rows:
             if column.min() < 0:
                 return None
             sizes = column.bincount(minlength=len(candidates)).tolist()
-            return Origin(tuple(candidates), dim, sizes=() if set(sizes) == {1} else tuple(sizes))
+            if set(sizes) == {1}:
+                return Origin(tuple(candidates), dim)
+            return Origin(tuple(candidates), dim, sizes=tuple(sizes))
         pieces = next((each for each in self._numbers if each.sizes), None)
         if pieces is None or dim is None:
             rows = tuple(candidates[k] if k >= 0 else 0 for k in column.tolist())
@@ -277,12 +309,18 @@ def _with_row(origin: Origin | None, target: Tensor, index: Any, item: Candidate
     """Return the origin after an item is written to a row, as in ``padded[i, : len(x)] = x``."""
     entries = as_tuple(index)
     dim = next((k for k, entry in enumerate(entries) if not isinstance(entry, slice)), 0)
+    row = entries[dim]
     has_other_rows = origin and (origin.sizes or origin.dim not in (None, dim))
-    if type(row := entries[dim]) is not int or has_other_rows:
+    if type(row) is not int or has_other_rows:
         return None
     rows = list(origin.rows) if origin and origin.dim == dim else [0] * target.shape[dim]
-    rows[row] = item & (rows[row] or item) if len(entries) > 1 else item
-    return Origin(tuple(rows), dim) if rows[row] else _MERGED
+    if len(entries) > 1 and rows[row]:
+        rows[row] &= item  # the rest of the row keeps its values
+    else:
+        rows[row] = item
+    if not rows[row]:
+        return _MERGED
+    return Origin(tuple(rows), dim)
 
 
 def _positions(batch: Any, place: Place, num_rows: int) -> list[int]:

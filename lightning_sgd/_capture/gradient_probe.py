@@ -128,30 +128,27 @@ class GradientProbe:
         Gradients are freed as soon as autograd would free them, so this needs no more memory than a backward pass.
         """
         pending: dict[Node, dict[int, Tensor]] = {}
-        budgets: dict[Node, float] = {}
+        budgets: dict[Node, float] = {}  # the layers that the gradient of a node may still pass
 
         def send(edge: GradientEdge, grad: Tensor, budget: float) -> None:
-            like = metadata_of(edge)
             outputs = pending.setdefault(edge.node, {})
-            grad = grad if like.dtype.is_complex else grad.real
-            grad = grad.sum_to_size(like.shape).to(like.dtype)
+            grad = _fitted_to(edge, grad)
             before = outputs.get(edge.output_nr)
             outputs[edge.output_nr] = grad if before is None else before + grad
             budgets[edge.node] = max(budget, budgets.get(edge.node, 0))
 
         def visit(node: Node) -> list[tuple[GradientEdge, _Summary]]:
             outputs = pending.pop(node)
-            inputs = self._graph.data[node]
             found = [
                 (GradientEdge(node, k), summarize(grad.abs() if grad.is_complex() else grad))
                 for k, grad in outputs.items()
             ]
-            budget = budgets[node] - (node in self._graph.layers)
-            if inputs and budget >= 0 and not self._is_opaque(node):
-                is_skipped = self._skips_negatives and node.name().startswith("LogSoftmax")
-                for position, grad in (outputs if is_skipped else _backward(node, outputs)).items():
-                    if position in inputs:
-                        send(inputs[position], grad, budget)
+            budget = budgets[node]
+            if node in self._graph.layers:
+                budget -= 1
+            if budget >= 0:
+                for edge, grad in self._input_gradients(node, outputs):
+                    send(edge, grad, budget)
             return found
 
         for term, ids in credited.items():
@@ -162,6 +159,17 @@ class GradientProbe:
         for node in reversed(self._graph.data):
             if node in pending:
                 yield from visit(node)
+
+    def _input_gradients(
+        self, node: Node, outputs: dict[int, Tensor]
+    ) -> list[tuple[GradientEdge, Tensor]]:
+        """Pass the gradients of a node's outputs on to those of its inputs that are activations."""
+        inputs = self._graph.data[node]
+        if not inputs or self._is_opaque(node):
+            return []
+        is_skipped = self._skips_negatives and node.name().startswith("LogSoftmax")
+        grads = outputs if is_skipped else _backward(node, outputs)
+        return [(inputs[position], grad) for position, grad in grads.items() if position in inputs]
 
 
 def _nonzero(grad: Tensor) -> Tensor:
@@ -205,3 +213,11 @@ def _backward(node: Any, outputs: Mapping[int, Tensor]) -> dict[int, Tensor]:
         for position, grad in enumerate(found if isinstance(found, tuple) else [found])
         if grad is not None and grad.layout == torch.strided and not grad.is_nested
     }
+
+
+def _fitted_to(edge: GradientEdge, grad: Tensor) -> Tensor:
+    """Give a gradient the shape and the dtype of its activation, as autograd does."""
+    like = metadata_of(edge)
+    if not like.dtype.is_complex:
+        grad = grad.real
+    return grad.sum_to_size(like.shape).to(like.dtype)

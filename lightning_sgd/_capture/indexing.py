@@ -36,7 +36,8 @@ def as_tuple(index: Any) -> tuple[Any, ...]:
 
 def selects(source: Tensor, index: Any) -> bool:
     """Return whether an index is a mask, or draws another number of rows than there are."""
-    first, *_ = parts = as_tuple(index) or (None,)
+    parts = as_tuple(index) or (None,)
+    first, *_ = parts
     draws = (
         isinstance(first, (Tensor, np.ndarray)) and first.ndim == 1 and len(first) != len(source)
     )
@@ -134,25 +135,34 @@ def assigned(
     old, new = ids_of(target), value.ids()
     if new is None:
         return None
-    old = constant(NOBODY)[(None,) * len(shape)] if old is None else old
+    if old is None:
+        old = constant(NOBODY)[(None,) * len(shape)]
     paired = _entries(index, len(shape))
     entries = [entry for entry, _ in paired]
     tensors = [each for each in entries if isinstance(each, Tensor)]
     old, new, *_ = on_one_device([old, new, *tensors])
-    flat = []  # the sliced dimensions along which no owners vary
-    if all(len(dims) == 1 for _, dims in paired) and [x.ndim for x in tensors] in ([], [1]):
-        kept = [dim for dim, entry in enumerate(entries) if not isinstance(entry, int)]
-        varying = {dim for dim, size in zip(kept[::-1], new.shape[::-1], strict=False) if size != 1}
-        flat = [
-            x
-            for x in kept
-            if isinstance(entries[x], slice) and old.shape[x] == 1 and x not in varying
-        ]
+    has_one_dim_each = all(len(dims) == 1 for _, dims in paired)
+    has_at_most_a_vector = [x.ndim for x in tensors] in ([], [1])
+    flat = _flat_dims(entries, old, new) if has_one_dim_each and has_at_most_a_vector else []
     whole = [dim for dim in flat if len(range(shape[dim])[entries[dim]]) == shape[dim]]
     num_exact = math.prod(size for dim, size in enumerate(shape) if dim not in whole)
     is_coarse = num_exact > _MAX_EXACT and len(whole) < len(flat) < len(shape)
     skipped = flat if is_coarse else whole
-    after = old.expand([1 if dim in skipped else size for dim, size in enumerate(shape)]).clone()
+    sizes = [1 if dim in skipped else size for dim, size in enumerate(shape)]
+    after = old.expand(sizes).clone()
     index = tuple(_ALL if dim in skipped else entry for dim, entry in enumerate(entries))
-    after[index] = upload(merge(after[index], new), after.device) if is_coarse else new
+    if is_coarse:
+        # One owner stands for the elements that are written and for those that are not.
+        new = upload(merge(after[index], new), after.device)
+    after[index] = new
     return after
+
+
+def _flat_dims(entries: list[Any], old: Tensor, new: Tensor) -> list[int]:
+    """Return the sliced dimensions along which neither the old nor the new owners vary."""
+    kept = [dim for dim, entry in enumerate(entries) if not isinstance(entry, int)]
+    # The value is broadcast, so its dimensions are aligned from the last one.
+    aligned = zip(reversed(kept), reversed(new.shape), strict=False)
+    varying = {dim for dim, size in aligned if size != 1}
+    sliced = [dim for dim in kept if isinstance(entries[dim], slice)]
+    return [dim for dim in sliced if old.shape[dim] == 1 and dim not in varying]

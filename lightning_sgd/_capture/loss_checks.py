@@ -319,21 +319,7 @@ class _Check:
         is_exact = _CASTS.isdisjoint(getattr(each, "name", "") for each in parts)
         is_exact &= self.loss.device.type != "mps"
         dtype = torch.float64 if is_exact else torch.promote_types(self.loss.dtype, torch.float32)
-        # In the batch; without what is left out; and at four points that a linear function maps to a parallelogram.
-        leaves: dict[Formula, Tensor] = {}
-        for part in (parts[k] for k in verdict.left_out):
-            leaves[part] = torch.stack([x * part.value.to(dtype) for x in (1, 0, 1, 1, 1)])
-        varied = [*self.credited, *self.unowned]
-        for k, term in enumerate(varied):
-            value = term.value.to(dtype)
-            other = 0.3 + 1 / (k + 2)
-            if_kept = 1 if term in self.credited else 0
-            factors = 1, if_kept, 2, 1 + other, 2 + other
-            leaves[term] = torch.stack([x * value for x in factors])
-        try:
-            values = evaluate(parts, leaves) if varied else None
-        except RuntimeError:  # an operation that `vmap` does not support
-            values = None
+        values = self._evaluate_variants(dtype)
         if values is None:
             self._leave_out(list(self.credited), Problem.HIDDEN)
             verdict.fraction = 1.0
@@ -344,10 +330,36 @@ class _Check:
         if abs(whole - float(self.loss)) > _tolerance(parts) * scale:
             self._leave_out(list(self.credited), Problem.MISMATCH)
             kept = math.nan
-        rest = abs(whole - kept) / ((abs(whole - kept) + abs(kept)) or 1.0)
+        left_out = abs(whole - kept)
+        rest = left_out / ((left_out + abs(kept)) or 1.0)
         verdict.fraction = rest if math.isfinite(rest) else 1.0
         curvature = abs(whole - corners[0] - corners[1] + corners[2])
-        verdict.is_linear = curvature <= (1e-11 if is_exact else 1e-5) * scale
+        tolerance = 1e-11 if is_exact else 1e-5
+        verdict.is_linear = curvature <= tolerance * scale
+
+    def _evaluate_variants(self, dtype: torch.dtype) -> Tensor | None:
+        """Return five values of the loss; ``None`` if its formula cannot be evaluated.
+
+        The first is that of the batch, and the second lacks what is left out. A linear function maps the first and
+        the last three to a parallelogram.
+        """
+        leaves: dict[Formula, Tensor] = {}
+        for k in self.verdict.left_out:
+            part = self.parts[k]
+            leaves[part] = torch.stack([x * part.value.to(dtype) for x in (1, 0, 1, 1, 1)])
+        varied = [*self.credited, *self.unowned]
+        if not varied:
+            return None
+        for k, term in enumerate(varied):
+            value = term.value.to(dtype)
+            other = 0.3 + 1 / (k + 2)
+            if_kept = 1 if term in self.credited else 0
+            factors = 1, if_kept, 2, 1 + other, 2 + other
+            leaves[term] = torch.stack([x * value for x in factors])
+        try:
+            return evaluate(self.parts, leaves)
+        except RuntimeError:  # an operation that `vmap` does not support
+            return None
 
 
 def _equal(one: Tensor, other: Tensor) -> bool:

@@ -76,7 +76,8 @@ class LossFactors:
             self._has_new_padding |= is_new
             if is_new and (found is None or is_mean):
                 self.corrections[None] = math.nan
-            padded += [term] if found is None else []
+            if found is None:
+                padded += [term]
         return padded
 
     def alone(self) -> dict[Formula, Tensor]:
@@ -86,7 +87,8 @@ class LossFactors:
         for part in self.parts:
             if isinstance(part, Operation) and not traced.isdisjoint(part.operands):
                 scaled[part] = scales_of(part.name, part.arguments, partial(_is_number, traced))
-            traced |= {part} if isinstance(part, Term) or part in scaled else set()
+            if isinstance(part, Term) or part in scaled:
+                traced |= {part}
         # In a loop over samples, a number that differs between them is each sample's own.
         loop = [term for term in self.trained if not term.shape]
         is_common = len(loop) > 2 and all(each.scales == loop[0].scales for each in loop)
@@ -100,9 +102,9 @@ class LossFactors:
             is_sum = not sums.isdisjoint(operands)
             is_divided = getattr(part, "name", "") in DIVISIONS and operands[-1] in traced - sums
             group: Sequence[Formula] = loop if loop and part is loop[0] else [part]
-            found = (
-                self._correction(group, scaled[part], is_sum, history) if part in names else None
-            )
+            found = None
+            if part in names:
+                found = self._correction(group, scaled[part], is_sum, history)
             if found is not None:
                 corrections |= dict.fromkeys(group, found)
                 sums.difference_update(group)
@@ -118,12 +120,13 @@ class LossFactors:
         history: FactorHistory,
     ) -> Tensor | None:
         """Test the factor of some parts, and return its value for each sample alone over that for the batch."""
-        real, value = map(math.prod, zip(*(self._values(*each) for each in scales), strict=True))
+        reals, values = zip(*(self._values(*each) for each in scales), strict=True)
+        real = math.prod(reals)
+        value = math.prod(values)
         inner = {each for part in group for each in part.parts()}
         terms = [term for term in self.trained if term in inner]
         counts = self._counts(terms)
-        is_whole = len(terms) == len(self.trained)
-        sizes = [x.shape[:k].numel() for x in terms[:is_sum] for k in range(len(x.shape) + 1)]
+        sizes = _leading_sizes(terms[0].shape) if is_sum and terms else []
         is_division = any(power < 0 for _, power in scales)
         seems = partial(factors.apparent_hypothesis, value, counts, sizes, is_division)
         by_element = self.by_sum and any(x.has_positions or x.is_ragged for x in terms)
@@ -139,30 +142,56 @@ class LossFactors:
             return None
         if factor.hypothesis[1:] in (factors.ELEMENTS, factors.LENGTH):
             self.history["by size"] = True
-            correction = math.nan if self._has_new_padding else correction
+            if self._has_new_padding:
+                correction = math.nan
         is_scale = self.is_linear and history.has_one_form
-        is_apart = is_scale and not is_whole and len(self.trained) <= _MAX_APART
-        is_apart &= all(term.shape for term in self.trained)
-        self.is_open |= is_apart and is_sum and "/" + factors.SAMPLES not in factor.leads
+        if is_scale and is_sum and self._is_apart(terms):
+            self.is_open |= "/" + factors.SAMPLES not in factor.leads
         if correction != 1:
-            rest = self.without(terms) if is_apart else 0 if is_scale and is_whole else math.nan
-            correction = correction if math.isclose(self.without(group), rest) else math.nan
-            for key in map(self.trained.index, terms) if is_apart else [None]:
-                self.corrections[key] = self.corrections.get(key, 1.0) * correction
-        own = factors.relative(factor.hypothesis, counts)
-        own = None if own is None else value * own
+            self._note_correction(correction, group, terms, is_scale=is_scale)
+        relative = factors.relative(factor.hypothesis, counts)
+        own = None if relative is None else value * relative
         if is_lost and len(self.trained) == 1:
             targets = counts[factors.TARGETS]() if is_sum and not by_element else None
             own = 1.0 if targets is None else 1 / targets.at_least_one
             self.is_own_mean = True
-        self.is_untraceable |= own is None
-        if own is None or (not isinstance(own, Tensor) and own == real):
+        return self._over_batch(own, real)
+
+    def _is_apart(self, terms: Sequence[Term]) -> bool:
+        """Return whether these are only some of the terms, whose scores can be corrected apart from the others."""
+        is_part = len(terms) < len(self.trained) <= _MAX_APART
+        return is_part and all(term.shape for term in self.trained)
+
+    def _note_correction(
+        self, correction: float, group: Sequence[Formula], terms: Sequence[Term], *, is_scale: bool
+    ) -> None:
+        """Note the correction of earlier scores; it is NaN unless the factor scales all that its terms contribute."""
+        keys: list[int | None] = [None]  # which stands for the whole loss
+        if is_scale and self._is_apart(terms):
+            keys = [self.trained.index(term) for term in terms]
+            rest = self.without(terms)
+        elif is_scale and len(terms) == len(self.trained):
+            rest = 0.0
+        else:
+            rest = math.nan
+        if not math.isclose(self.without(group), rest):
+            correction = math.nan
+        for key in keys:
+            self.corrections[key] = self.corrections.get(key, 1.0) * correction
+
+    def _over_batch(self, own: Tensor | float | None, real: float) -> Tensor | None:
+        """Divide the factors of the samples alone by that of the batch; ``None`` if they are unknown or equal to it."""
+        if own is None:
+            self.is_untraceable = True
+            return None
+        if not isinstance(own, Tensor) and own == real:
             return None
         return torch.as_tensor(own / real, device="cpu").expand(self.trace.num_samples)
 
     def _values(self, number: Any, power: int) -> tuple[float, float]:
         """Return a factor as it is, and as it would be if all ranks had this batch; NaN for 0."""
-        real = value = float(number.value if isinstance(number, Formula) else number)
+        real = float(number.value if isinstance(number, Formula) else number)
+        value = real
         reads = (x for read, x in self.trace.reads if read == real)
         source = number if isinstance(number, Formula) else next(reads, None)
         if isinstance(source, Operation) and not any(isinstance(x, Term) for x in source.parts()):
@@ -221,7 +250,9 @@ def _elements(terms: Sequence[Term], only_targets: bool, divisor: int) -> Count 
     found = []
     for term in terms:
         counted = term.counted
-        counts = None if counted is None else counted.sums if only_targets else counted.masses
+        if counted is None:
+            return None
+        counts = counted.sums if only_targets else counted.masses
         if counts is None:
             return None
         found.append(torch.stack([counts, counts if only_targets else counts * term.unpadded]))
@@ -229,3 +260,8 @@ def _elements(terms: Sequence[Term], only_targets: bool, divisor: int) -> Count 
         return None
     total, own = torch.stack(found).sum(0).cpu().double()
     return Count(float(total.sum()) / divisor, own)
+
+
+def _leading_sizes(shape: torch.Size) -> list[int]:
+    """Return the number of elements in the first zero, one, … dimensions."""
+    return [shape[:k].numel() for k in range(len(shape) + 1)]

@@ -269,23 +269,39 @@ def evaluate(
         return value * factor.view(-1, *[1] * (value.ndim - 1))
 
     values = {part: corrected(part, value) for part, value in leaves.items()}
-    like = next(iter(values.values()), None)
+    if not values:
+        return None
+    like = next(iter(values.values()))
     for part in parts:
-        if part in values or not isinstance(part, Operation) or like is None:
+        if part in values or not isinstance(part, Operation):
             continue
         if any(each in values for each in part.operands):
-            operands = []
-            for each in part.operands:
-                value = values.get(each)
-                if value is None:
-                    is_zero = each in zeros and part.name in ADDITIONS
-                    value = torch.zeros_like(each.value) if is_zero else each.value
-                    value = value.expand(len(like), *value.shape)
-                value = value if value.dtype == torch.bool else value.to(like.dtype)
-                operands.append(upload(value, like.device))
+            operands = _stacked_operands(part, values, zeros, like)
             values[part] = corrected(part, part.apply(operands))
     loss = values.get(parts[-1])
-    return None if loss is None else loss.flatten(1).squeeze(1) if loss.ndim > 1 else loss
+    if loss is not None and loss.ndim > 1:
+        return loss.flatten(1).squeeze(1)
+    return loss
+
+
+def _stacked_operands(
+    operation: Operation,
+    values: Mapping[Formula, Tensor],
+    zeros: AbstractSet[Formula],
+    like: Tensor,
+) -> list[Tensor]:
+    """Return the operands with the first dimension, the dtype and the device of ``like``; masks stay boolean."""
+    operands = []
+    for operand in operation.operands:
+        value = values.get(operand)
+        if value is None:
+            is_zero = operand in zeros and operation.name in ADDITIONS
+            value = torch.zeros_like(operand.value) if is_zero else operand.value
+            value = value.expand(len(like), *value.shape)
+        if value.dtype != torch.bool:
+            value = value.to(like.dtype)
+        operands.append(upload(value, like.device))
+    return operands
 
 
 def losses_alone(

@@ -106,7 +106,8 @@ class PlainBlocks:
                 is_entry = isinstance(module, nn.ModuleList) and any(True for _ in child.children())
                 is_container = isinstance(child, (nn.ModuleList, nn.ModuleDict))
                 is_block = self._skips_blocks and is_entry and not (is_container or is_in_block)
-                yield from [child] * is_block
+                if is_block:
+                    yield child
                 yield from self._parts_of(child, is_in_block or is_block)
 
     def _run(

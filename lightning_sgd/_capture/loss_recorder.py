@@ -225,15 +225,18 @@ class LossRecorder:
         weighted = losses
         if self.weights is not None:
             weights = upload(self.weights, losses.device)
-            weighted = (weights if order is None else weights[order]) * losses
+            if order is not None:
+                weights = weights[order]
+            weighted = weights * losses
         result = weighted.mean()
         term = self.trace.add_term(result, losses, ids, 1.0)
         term.edges = edges_of([losses])
         term.kind = Kind.STATED
         term.weighted = self._weighted
         norms, outputs = self._unreduced.get(losses) or (None, outputs)
-        score = self._stated_score(losses, outputs, norms)
-        term.score = score if score is None or order is None else score[order.argsort()]
+        term.score = self._stated_score(losses, outputs, norms)
+        if term.score is not None and order is not None:
+            term.score = term.score[order.argsort()]  # back in the order of the samples
         self.calls.append(term)
         return result
 
@@ -306,15 +309,13 @@ class LossRecorder:
         ids = None if self.trace.owners.are_rows(term.ids) else term.ids
         found = None
         by_loss = self.score in LOSS_SCORES
-        if (
-            function is functional.cross_entropy
-            and ids is None
-            and (by_loss or self.score == "grad_norm_bound")
-        ):
+        has_plain_score = by_loss or self.score == "grad_norm_bound"
+        if function is functional.cross_entropy and ids is None and has_plain_score:
             found = plain_cross_entropy(args, kwargs, num, self.weights, by_loss)
         if found is None:
             result = self._by_rows(term, RowLoss(function, arguments, ids, num), outputs)
-            result = function(*args, **kwargs) if result is None else result
+            if result is None:
+                result = function(*args, **kwargs)
         elif by_loss:
             result, term.sums = found
         else:
@@ -340,11 +341,13 @@ class LossRecorder:
         apart = rows.losses(with_graph=self.weights is not None or self.score == "grad_norm")
         term.sums = apart.losses.detach().float()
         term.masses = apart.masses
-        term.score = apart.losses if self.score == "grad_norm" else term.score
+        if self.score == "grad_norm":
+            term.score = apart.losses
         if self.weights is None:
             return None
         reduction = rows.arguments.get("reduction", "mean")
-        reduction = "mean" if reduction == "batchmean" and rows.ids is not None else reduction
+        if reduction == "batchmean" and rows.ids is not None:
+            reduction = "mean"
         if reduction == "mean" and apart.masses is not None:
             term.weighted = Weighted.ELEMENTS_AND_MASSES
         return apart.reduced(upload(self.weights, outputs.device), reduction)
@@ -364,34 +367,28 @@ class LossRecorder:
         ids = self._owners_of_loss(function, args, operands, elements.shape)
         if self.trace.is_of_one_sample(ids) or not elements.ndim:
             result = function(*args, **kwargs)
-            self.trace.owners.assign(result, ids if ids is None else ids.amin())
+            owner = None if ids is None else ids.amin()
+            self.trace.owners.assign(result, owner)
             return result
-        result = total = elements.sum() if is_own else function(*args, **kwargs)
-        if is_own and mass is not None:
-            masses = mass.expand(elements.shape).sum() if isinstance(mass, Tensor) else None
-            result = total / (mass * elements.numel() if masses is None else masses)
+        if is_own:
+            total = elements.sum()
+            result = total if mass is None else total / _total_mass(mass, elements)
+        else:
+            result = function(*args, **kwargs)
+            total = result
         term = self._add_call(function, args, kwargs, result, elements, ids, mass)
         node = total.grad_fn
         if function not in RULES and node is not None and node.name().startswith(("Sum", "Mean")):
             term.edges = [(GradientEdge(*node.next_functions[0]), None)]  # type: ignore[arg-type]  # it has an input
         term.reducer = node if is_own else None
         term.classified = self._classified(function, args, term.ids)
-        if (
-            self.score == "grad_norm_bound"
-            and term.has_positions
-            and term.masses is not None
-            and elements.numel()
-            and has_graph
-        ):
+        wants_norms = self.score == "grad_norm_bound" and has_graph
+        if wants_norms and term.has_positions and term.masses is not None and elements.numel():
             # As the backward pass would measure it, without finding the owners of all logits.
-            rows = RowLoss(
-                function, bound(RULES[function], args, kwargs), term.ids, self.num_samples
-            )
-            term.score = (
-                rows.gradient_norms()
-                * self.num_samples
-                / (1 if mass is None else term.masses.sum())
-            )
+            arguments = bound(RULES[function], args, kwargs)
+            rows = RowLoss(function, arguments, term.ids, self.num_samples)
+            denominator = 1 if mass is None else term.masses.sum()
+            term.score = rows.gradient_norms() * self.num_samples / denominator
         self.calls.append(term)
         return result
 
@@ -599,7 +596,8 @@ class LossInterceptor(TorchFunctionMode):
             result = func(*args, **kwargs)
         elif func in REDUCED_DIMS:
             self.recorder.note_hooks()
-            kwargs = _with_weight(kwargs) if func is functional.l1_loss else kwargs
+            if func is functional.l1_loss:
+                kwargs = _with_weight(kwargs)
             try:
                 return self.recorder.call(func, args, kwargs)
             except Exception as error:
@@ -683,3 +681,10 @@ def stated_mean(losses: Tensor, outputs: Tensor | None) -> Tensor:
     observe = torch.compiler.disable(unobserved) if torch.compiler.is_compiling() else unobserved
     mean: Tensor = observe(_ACTIVE[-1].mean, losses, outputs)
     return mean
+
+
+def _total_mass(mass: Tensor | float, elements: Tensor) -> Tensor | float:
+    """Return the denominator of a mean, given the mass of each element."""
+    if isinstance(mass, Tensor):
+        return mass.expand(elements.shape).sum()
+    return mass * elements.numel()

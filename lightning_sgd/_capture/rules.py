@@ -267,7 +267,8 @@ def _reshaped(ids: Tensor, source: torch.Size, shape: torch.Size, device: torch.
     for dim in range(-1, -min(len(before), len(after)) - 1, -1):
         if ids.shape[dim] != 1 or before[dim] != after[dim]:
             break
-        before[dim] = after[dim] = 1
+        before[dim] = 1
+        after[dim] = 1
     return upload(ids, device).expand(before).reshape(after)
 
 
@@ -335,12 +336,17 @@ def _joined(parts: list[Owners | None], lengths: list[int], dim: int, ndim: int)
         if set(lengths) != {1}:
             ids = ids.repeat_interleave(torch.tensor(lengths, device="cpu"))
         return ids.view(-1, *[1] * (ndim - dim - 1))
-    found = [ids_of(each) if length else None for each, length in zip(parts, lengths, strict=True)]
-    found = [x.unsqueeze(dim) if x is not None and x.ndim < ndim else x for x in found]
+    found = []
+    for part, length in zip(parts, lengths, strict=True):
+        part_ids = ids_of(part) if length else None
+        if part_ids is not None and part_ids.ndim < ndim:
+            part_ids = part_ids.unsqueeze(dim)  # `stack` adds a dimension
+        found.append(part_ids)
     known = [ids for ids in found if ids is not None]
     if not known:
         return None
-    is_whole = len(known) == sum(map(bool, lengths))
+    num_nonempty = sum(length > 0 for length in lengths)
+    is_whole = len(known) == num_nonempty
     is_beside = known[0].shape[dim] == 1 and (known[0].numel() > 1 or is_whole)
     if is_beside and all(are_alike(known[0], ids) for ids in known):
         return known[0]  # features of the same samples, side by side

@@ -66,7 +66,10 @@ class StepScores:
         self.fraction = 0.0
         self.num_terms = 0
         self.reached: set[int] = set()
-        self.has_loss = self.reads_graph = self.was_missed = self.is_own_mean = False
+        self.has_loss = False
+        self.reads_graph = False
+        self.was_missed = False
+        self.is_own_mean = False
         self.corrections: dict[int | None, float] = {}
         self.contributions: Tensor | None = None
 
@@ -97,7 +100,8 @@ class CheckedLoss:
         self.found = found
         trace = recorder.trace
         self.num_samples = recorder.num_samples
-        self.parts = parts = trace.formula(loss).parts()
+        parts = trace.formula(loss).parts()
+        self.parts = parts
         terms = [part for part in parts if isinstance(part, Term)]
         if loss.grad_fn is None:
             # Only the graph shows what a loss consists of.
@@ -108,22 +112,23 @@ class CheckedLoss:
             self.trained = terms
         else:
             layouts = trace.layouts(terms)
-            self.verdict = verdict = checks.verdict(loss, parts, layouts, trace)
+            verdict = checks.verdict(loss, parts, layouts, trace)
+            self.verdict = verdict
             excluded = {parts[k] for k in verdict.constants | verdict.left_out}
             self.terms = [term for term in terms if term not in excluded]
             self.trained = [term for term in self.terms if term.has_graph]
             for k, choice in verdict.layouts.items():
-                if isinstance(term := parts[k], Term):
+                term = parts[k]
+                if isinstance(term, Term):
                     term.lay_out(layouts[term][choice], self.num_samples)
         if trace.error is not None and self.verdict.problem is Problem.HIDDEN:
             found.error = trace.error
         found.has_loss = True
-        found.num_terms = found.num_terms + len(self.trained)
+        found.num_terms += len(self.trained)
         found.reached |= {k for k, term in enumerate(recorder.calls) if term in terms}
-        classified = (term.classified for term in self.trained if term.classified)
-        found.classified = (
-            found.classified or next(classified, recorder.classified) or recorder.binary
-        )
+        if not found.classified:
+            classified = (term.classified for term in self.trained if term.classified)
+            found.classified = next(classified, recorder.classified) or recorder.binary
         found.has_classes |= recorder.has_classes
         tokens = next((term for term in self.trained if term.has_positions), None)
         if found.token_losses is None and tokens is not None and tokens.masses is not None:
@@ -137,49 +142,59 @@ class CheckedLoss:
         # Scores from the other terms alone, such as the positive anchors, would misrank the samples.
         fraction = 1.0 if Problem.UNOWNED in verdict.problems else verdict.fraction
         found.fraction = max(found.fraction, fraction)
-        if self.trained:
-            parts = self.parts
-            by_sum = self.recorder.score != "loss_per_token"
-            by_sum &= len(self.trained) == 1
-            trace = self.recorder.trace
-            history = self.checks.history
-            factors = LossFactors(trace, history, parts, self.trained, verdict.is_linear, by_sum)
-            padded = factors.unpad()
-            corrections = factors.alone()
-            for key, correction in factors.corrections.items():
-                found.corrections[key] = found.corrections.get(key, 1.0) * correction
-            found.is_own_mean |= factors.is_own_mean
-            left_out = {parts[k] for k in verdict.left_out}
-            # After a divergence the padding is NaN too, so that nothing can be counted.
-            has_problem = (factors.is_untraceable or padded) and self.loss.isfinite()
-            if has_problem and factors.is_untraceable:
-                found.problem = Problem.COUNT
-                found.fraction = 1.0
-            elif has_problem:
-                found.report(Problem.PADDED)
-                rest = factors.without(padded)
-                whole = factors.without([])
-                found.fraction += abs(whole - rest) / (abs(whole - rest) + abs(rest) or 1.0)
-                left_out.update(padded if self.recorder.only_observes else ())
-            terms = [term for term in self.terms if term not in left_out]
-            losses = losses_alone(parts, terms, left_out, corrections, by_sum)
-            found.contributions = None
-            is_only_loss = found.scores is None
-            if (
-                factors.is_open
-                and is_only_loss
-                and self.recorder.only_observes
-                and losses is not None
-            ):
-                zero = losses.new_zeros(1)
-                without = (corrections | {term: zero} for term in self.trained)
-                rests: Any = [losses_alone(parts, terms, left_out, x, by_sum) for x in without]
-                found.contributions = (losses - torch.stack(rests)).T.detach().float()
-            masses = [x.masses for x in self.trained if x.is_ragged and x.masses is not None]
-            if losses is not None and len(masses) == len(self.trained):
-                selected = torch.cat([each.reshape(len(each), -1) for each in masses], 1).any(1)
-                losses = losses.where(selected, UNKNOWN)
-            self._add(losses)
+        if not self.trained:
+            return
+        by_sum = self.recorder.score != "loss_per_token" and len(self.trained) == 1
+        trace = self.recorder.trace
+        history = self.checks.history
+        factors = LossFactors(trace, history, self.parts, self.trained, verdict.is_linear, by_sum)
+        padded = factors.unpad()
+        corrections = factors.alone()
+        for key, correction in factors.corrections.items():
+            found.corrections[key] = found.corrections.get(key, 1.0) * correction
+        found.is_own_mean |= factors.is_own_mean
+
+        left_out = {self.parts[k] for k in verdict.left_out}
+        left_out.update(self._report_factors(factors, padded))
+        terms = [term for term in self.terms if term not in left_out]
+        losses = losses_alone(self.parts, terms, left_out, corrections, by_sum)
+        found.contributions = None
+        if losses is None:
+            return
+
+        is_only_loss = found.scores is None
+        if factors.is_open and is_only_loss and self.recorder.only_observes:
+            # A term contributes what the losses lack when its factor is zero.
+            zero = losses.new_zeros(1)
+            without = (corrections | {term: zero} for term in self.trained)
+            rests: Any = [losses_alone(self.parts, terms, left_out, x, by_sum) for x in without]
+            found.contributions = (losses - torch.stack(rests)).T.detach().float()
+        self._add(self._unknown_unless_selected(losses))
+
+    def _report_factors(self, factors: LossFactors, padded: Sequence[Term]) -> Sequence[Term]:
+        """Report an untraceable factor or unmasked padding, and return the terms to leave out of the scores."""
+        found = self.found
+        has_problem = factors.is_untraceable or padded
+        # After a divergence the padding is NaN too, so that nothing can be counted.
+        if not has_problem or not self.loss.isfinite():
+            return ()
+        if factors.is_untraceable:
+            found.problem = Problem.COUNT
+            found.fraction = 1.0
+            return ()
+        found.report(Problem.PADDED)
+        rest = factors.without(padded)
+        of_padded = abs(factors.without([]) - rest)
+        found.fraction += of_padded / (of_padded + abs(rest) or 1.0)
+        return padded if self.recorder.only_observes else ()
+
+    def _unknown_unless_selected(self, losses: Tensor) -> Tensor:
+        """If every term selects its elements, a sample without any has no score."""
+        masses = [x.masses for x in self.trained if x.is_ragged and x.masses is not None]
+        if len(masses) < len(self.trained):
+            return losses
+        by_sample = torch.cat([each.reshape(len(each), -1) for each in masses], 1)
+        return losses.where(by_sample.any(1), UNKNOWN)
 
     def score_and_weight(self, params: Sequence[Tensor], is_trial: bool) -> None:
         """Prepare a backward pass that weights the samples."""
@@ -226,9 +241,8 @@ class CheckedLoss:
     ) -> None:
         """Combine the scores that loss calls have measured; gradient norms as if they were orthogonal."""
         scores = [term.score for term in terms if term.score is not None]
-        scores = (
-            scores if factors is None else [a * x for a, x in zip(factors, scores, strict=True)]
-        )
+        if factors is not None:
+            scores = [a * x for a, x in zip(factors, scores, strict=True)]
         if self.recorder.score == "grad_norm" and scores:
             norms = partial(parameter_gradient_score, params=list(params))
             scores = [self.recorder.scaled(norms, sum(scores[1:], scores[0]))]
@@ -318,12 +332,7 @@ class CheckedLoss:
                 can_couple = bool(graph.border) and self.checks.can_probe
                 verdict.couples = can_couple and graph.couples_samples()
             verdict.has_rows = not graph.border or self.recorder.trace.owners.inputs_have_rows()
-        found.report(Problem.COUPLED if verdict.couples else None)
-        # A loss without owners is weighted exactly if it separates the rows, and these are in order.
-        is_exact = (is_captured or verdict.problem is Problem.HIDDEN) and verdict.has_rows
-        found.report(None if is_exact else verdict.problem)
-        found.report(None if graph.is_complete else verdict.problem or Problem.UNWEIGHTED)
-        found.report(Problem.AMBIGUOUS if graph.has_ambiguous_rows() else None)
+        self._report_rows(graph, is_captured=is_captured)
         if score == "grad_norm_bound":
             outputs = [(edge, None) for edge in graph.outputs if graph.has_rows(edge)]
             found.gradients.score(graph, outputs, is_trial)
@@ -333,3 +342,18 @@ class CheckedLoss:
             for term in known:
                 self._add(term.alone())
         found.gradients.weight_rows(graph)
+
+    def _report_rows(self, graph: LossGraph, *, is_captured: bool) -> None:
+        """Report why weighting the rows of the outputs is not exact, if it is not."""
+        found = self.found
+        verdict = self.verdict
+        if verdict.couples:
+            found.report(Problem.COUPLED)
+        # A loss without owners is weighted exactly if it separates the rows, and these are in order.
+        is_exact = (is_captured or verdict.problem is Problem.HIDDEN) and verdict.has_rows
+        if not is_exact:
+            found.report(verdict.problem)
+        if not graph.is_complete:
+            found.report(verdict.problem or Problem.UNWEIGHTED)
+        if graph.has_ambiguous_rows():
+            found.report(Problem.AMBIGUOUS)

@@ -132,7 +132,8 @@ class StepTrace:
 
     def credit(self, term: Term, traced: Tensor | None) -> None:
         """Set the owners of a term. Elements without one go by their position, which holds only without strays."""
-        term.traced = term.ids = traced
+        term.traced = traced
+        term.ids = term.traced
         if traced is not None and not (traced.is_cpu and traced.numel() and traced.min() >= 0):
             term.ids = traced.where(traced >= 0, by_position(traced, term.shape, self.num_samples))
 
@@ -155,7 +156,8 @@ class StepTrace:
         term.measure(elements, 1.0 if mass is None else mass, self.num_samples, kept)
         self.count(term, counted or partial(self._targets_in, elements))
         self.formulas.set(result, term)
-        self.sums += [term.sums] * term.has_graph
+        if term.has_graph:
+            self.sums.append(term.sums)
         return term
 
     def count(self, term: Term, counted: Callable[[], Tensor]) -> None:
@@ -223,7 +225,8 @@ class StepTrace:
                 self._data.set(each, (not each.ndim and any(self._data.among(operands))) or None)
                 continue
             read = operands[:1] if name == "to" or name.endswith("_as") else operands
-            read = () if name.startswith("new") or name.endswith("_like") else read
+            if name.startswith("new") or name.endswith("_like"):
+                read = ()
             if any(isinstance(x, Tensor) and (x.grad_fn or self._is_data(x)) for x in read):
                 self._data.set(each, True)
 
@@ -334,19 +337,22 @@ class StepTrace:
         kept = [dim for dim, size in enumerate(elements.shape) if dim not in dims and size != 1]
         if kept:
             is_term = ids is not None and ids.numel() > 1 and all(ids.shape[k] == 1 for k in kept)
-        elif ids is None:
-            is_count = name != "mean" and self._is_data(elements)
-            is_term = not is_of_parameters(elements) if elements.requires_grad else is_count
-        else:
+        elif ids is not None:
             is_term = not self.is_of_one_sample(ids)
-        if is_term:
-            values = elements != 0 if name == "count_nonzero" else elements
-            term = self.add_term(result, values, ids, 1.0 if name == "mean" else None, kept)
-            term.edges = edges_of([elements])
-            term.reducer = result.grad_fn
-            term.is_ragged = self.owners.is_ragged([elements])
-            term.is_selected = self.owners.is_selected([elements])
-        return is_term
+        elif elements.requires_grad:
+            is_term = not is_of_parameters(elements)
+        else:
+            is_term = name != "mean" and self._is_data(elements)  # a count
+        if not is_term:
+            return False
+        values = elements != 0 if name == "count_nonzero" else elements
+        mass = 1.0 if name == "mean" else None
+        term = self.add_term(result, values, ids, mass, kept)
+        term.edges = edges_of([elements])
+        term.reducer = result.grad_fn
+        term.is_ragged = self.owners.is_ragged([elements])
+        term.is_selected = self.owners.is_selected([elements])
+        return True
 
     def _begin(
         self,

@@ -23,13 +23,12 @@ _MAX_INPUTS = 2
 
 def results_of(name: str, args: Sequence[Any], result: Any) -> Sequence[Any]:
     """Return what a call has computed or assigned to; nothing unless that begins with a tensor."""
-    results = (
-        args[:1]
-        if name == "setitem"
-        else result
-        if isinstance(result, (tuple, list))
-        else (result,)
-    )
+    if name == "setitem":
+        results = args[:1]
+    elif isinstance(result, (tuple, list)):
+        results = result
+    else:
+        results = (result,)
     return results if args and results and isinstance(results[0], Tensor) else ()
 
 
@@ -39,15 +38,17 @@ def trace(call: Call) -> list[Owners | None]:
     compute = None if rule is None else rule(call)
     if compute is None:
         return [None] * len(call.results)
-    compute = cache(compute) if len(call.results) > 1 else compute
+    if len(call.results) > 1:
+        compute = cache(compute)
     is_ragged = call.name in ("getitem", "masked_select") and selects(*call.args[:2])
-    found = [
-        Owners(each, partial(_part, compute, k), call.parents, is_ragged)
-        if isinstance(each, Tensor) and not each.is_nested
-        else None
-        for k, each in enumerate(call.results)
-    ]
-    if (first := found[0]) is not None:
+    found: list[Owners | None] = []
+    for k, result in enumerate(call.results):
+        if isinstance(result, Tensor) and not result.is_nested:
+            found.append(Owners(result, partial(_part, compute, k), call.parents, is_ragged))
+        else:
+            found.append(None)
+    first = found[0]
+    if first is not None:
         first.is_selected |= is_ragged or call.name in ("index_select", "take")
         if call.name in ("setitem", "stack"):  # the result has places of its own
             target = call.owners_of(call.args[0])
