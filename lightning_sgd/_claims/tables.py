@@ -80,7 +80,8 @@ class Verdicts:
         """Count the verdicts in one sentence."""
         counts = Counter(row.verdict for row in self.rows)
         parts = [f"{counts[verdict]} {verdict}" for verdict in COLOURS if counts[verdict]]
-        return f"{len(self.rows)} {self.noun}{'s' * (len(self.rows) != 1)}: {', '.join(parts)}."
+        noun = self.noun if len(self.rows) == 1 else f"{self.noun}s"
+        return f"{len(self.rows)} {noun}: {', '.join(parts)}."
 
     def as_markdown(self) -> str:
         """Make a Markdown table."""

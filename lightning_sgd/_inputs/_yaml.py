@@ -13,7 +13,8 @@ def expanded_size(
     if id(node) not in known:
         known[id(node)] = math.inf
         parts = node.value if isinstance(node, yaml.CollectionNode) else []
-        parts = [x for pair in parts for x in pair] if isinstance(node, yaml.MappingNode) else parts
+        if isinstance(node, yaml.MappingNode):
+            parts = [x for pair in parts for x in pair]
         known[id(node)] = float(size_of(node)) + sum(
             expanded_size(each, size_of, known) for each in parts
         )

@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lightning_sgd._inputs.validation import Words, expect, expect_switch
+from lightning_sgd._inputs.validation import Words, bad_value, expect, expect_switch
 
 # Private: jsonargparse looks up the names in a wrapped signature in this module first.
 _Checked = TypeVar("_Checked", bound=Callable[..., Any])
@@ -104,16 +104,23 @@ def check_arguments(target: _Checked) -> _Checked:
         # Python itself reports surplus positional arguments.
         args = (*map(read, names, args), *args[len(names) :])
         kwargs = {name: read(name, value) for name, value in kwargs.items()}
-        if is_class:
-            for name in kwargs:
-                if name not in parameters and (remedy := foreign_remedy(target, name)):
-                    raise TypeError(f"{target.__name__} has no argument `{name}`. {remedy}")
-            return function(*args, **kwargs)
-        return _call_with_finite_numbers(function, list(parameters), args, kwargs)
+        if not is_class:
+            return _call_with_finite_numbers(function, list(parameters), args, kwargs)
+        _reject_foreign(target, [name for name in kwargs if name not in parameters])
+        return function(*args, **kwargs)
 
-    if is_class:
-        cast("Any", target).__init__ = check_and_call
-    return target if is_class else cast("_Checked", check_and_call)
+    if not is_class:
+        return cast("_Checked", check_and_call)
+    cast("Any", target).__init__ = check_and_call
+    return target
+
+
+def _reject_foreign(target: Any, unknown: list[str]) -> None:
+    """Raise with a remedy if an unknown argument of a class has one."""
+    for name in unknown:
+        remedy = foreign_remedy(target, name)
+        if remedy:
+            raise TypeError(f"{target.__name__} has no argument `{name}`. {remedy}")
 
 
 def foreign_remedy(cls: object, name: object) -> str:
@@ -184,27 +191,28 @@ class _Argument:
     def _check_numbers(self, value: Any, given: Any) -> Any:
         takes_floats = float in self.leaves
         takes_scalar = int in self.types or float in self.types
-        one, many = ("a number", "numbers") if takes_floats else ("an integer", "integers")
         items = _items(value)
-        expect(
-            all(map(self._accepts, items))
-            and (takes_scalar or not isinstance(value, (int, float))),
-            self.name,
-            one if takes_scalar else f"a list of {many}",
-            given,
-            "Remove any quotes. In YAML, write 1e-3 as 1.0e-3."
-            if any(isinstance(item, str) for item in items)
-            else "Omit it to use the default, if there is one.",
-        )
+        is_scalar = isinstance(value, (int, float))
+        if not all(map(self._accepts, items)) or (is_scalar and not takes_scalar):
+            if takes_scalar:
+                expected = "a number" if takes_floats else "an integer"
+            else:
+                expected = "a list of numbers" if takes_floats else "a list of integers"
+            remedy = "Omit it to use the default, if there is one."
+            if any(isinstance(item, str) for item in items):
+                remedy = "Remove any quotes. In YAML, write 1e-3 as 1.0e-3."
+            raise bad_value(self.name, expected, given, remedy)
         if takes_floats:
             return value
         counts = [int(item) if isinstance(item, float) else item for item in items]
-        if self.name == "seed" and isinstance(value, (int, float)):
+        if self.name == "seed" and is_scalar:
             # torch would overflow only when it seeds a generator, which may be deep into a run.
             expect(
                 -(2**63) <= value < 2**64, "seed", "a 64-bit integer", given, "Use a smaller one."
             )
-        return type(value)(counts) if type(value) in (list, tuple) else counts[0]
+        if type(value) in (list, tuple):
+            return type(value)(counts)
+        return counts[0]
 
     def _accepts(self, item: object) -> bool:
         if isinstance(item, float) and float not in self.leaves:
@@ -215,7 +223,8 @@ class _Argument:
     def check_type(self, value: Any, function: str) -> Any:
         """Return the value, with arrays converted to tensors, if it has one of the annotated types."""
         if Tensor in self.types and isinstance(value, (Tensor, np.ndarray)):
-            value = torch.tensor(value) if isinstance(value, np.ndarray) else value
+            if isinstance(value, np.ndarray):
+                value = torch.tensor(value)
             remedy = "Take the real part, or the absolute value."
             expect(not value.is_complex(), self.name, "real", value.dtype, remedy)
             expect(value.ndim > 0, self.name, "at least 1-dimensional", value, "Pass a vector.")

@@ -75,7 +75,8 @@ class ProgressLauncher(_MultiProcessingLauncher):
         is_fit = trainer is not None and trainer.state.fn == TrainerFn.FITTING
         if is_main and is_fit and signal.getsignal(signal.SIGTERM) is not None:  # else one of C
             self._handler = signal.signal(signal.SIGTERM, partial(self._pass_on, trainer))
-        function = function if trainer is None else partial(_run_until_signal, trainer, function)
+        if trainer is not None:
+            function = partial(_run_until_signal, trainer, function)
         try:
             return super().launch(function, *args, trainer=trainer, **kwargs)
         except BaseException as error:

@@ -231,7 +231,8 @@ def validation_pending(trainer: Trainer) -> Iterator[None]:
     progress.reset_on_run()
     # Lightning repeats a validation only if it finds a batch that has started and was not processed.
     total = cast("Any", progress.total)
-    total.ready = total.started = total.processed + 1
+    total.ready = total.processed + 1
+    total.started = total.ready
     yield
     progress.load_state_dict(state)
 

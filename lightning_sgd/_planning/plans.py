@@ -101,8 +101,11 @@ class Training:
     @property
     def link(self) -> Link:
         """The slowest link of a ring over all ranks."""
-        rates = [self.bandwidth] * (self.num_nodes > 1)
-        rates += [self.intra_node_bandwidth] * (self.gpus_per_node > 1)
+        rates = []
+        if self.num_nodes > 1:
+            rates.append(self.bandwidth)
+        if self.gpus_per_node > 1:
+            rates.append(self.intra_node_bandwidth)
         return Link(self.latency, min(rates))
 
     def broadcast_seconds(self, size: float) -> float:
@@ -452,8 +455,12 @@ def list_plans(today: Training, known_batch: int) -> list[Plan]:
         if accumulated % 1:
             break
         training = replace(today, accumulated=int(accumulated))
-        ratio = steps_ratio(scale, known_batch, training.samples_per_step) if scale else 1.0
-        num_steps = ratio * today.samples / (known_batch if scale else before)
+        if scale:
+            ratio = steps_ratio(scale, known_batch, training.samples_per_step)
+            num_steps = ratio * today.samples / known_batch
+        else:
+            ratio = 1.0
+            num_steps = today.samples / before
         ddp = Plan(training, num_steps, known_batch, ratio, *_ddp(training))
         waiting = min(ddp.choice.waiting + ddp.other_seconds, today.ddp_waiting or math.inf)
         ddp = replace(ddp, choice=Choice("ddp", 1, waiting))

@@ -122,7 +122,9 @@ def _steps_by_epoch(trainer: Trainer) -> Iterable[float]:
 def _run_until(trainer: Trainer, max_steps: float) -> tuple[float, float]:
     """Return the epochs and stepping batches at which the first of the two limits is reached."""
     max_epochs = _limit(trainer.max_epochs)
-    epochs = steps = length = 0.0
+    epochs = 0.0
+    steps = 0.0
+    length = 0.0
     for length in _steps_by_epoch(trainer):
         if epochs + 1 >= max_epochs or steps + length >= max_steps:
             break

@@ -25,7 +25,8 @@ class FileNames:
     def of(self, key: str) -> str:
         """Return the name of a key, which is the same in every call."""
         if key not in self._names:
-            name = self._names[key] = self._choose(key)
+            name = self._choose(key)
+            self._names[key] = name
             self._files.add(name)
             self._folders.update(_parents(name))
         return self._names[key]

@@ -80,19 +80,25 @@ class StepObserver:
     def preprocess(self, batch: Any) -> Any:
         """Apply the preprocessing of the current stage to an extra batch; the caller restores the owners' state."""
         trainer = self._trainer
-        owners = self.preprocessors(hook := TRAIN if trainer.training else VALIDATION)
-        batch = clone_batch(batch) if owners else batch  # it may share memory with the data set
+        hook = TRAIN if trainer.training else VALIDATION
+        owners = self.preprocessors(hook)
+        if owners:
+            batch = clone_batch(batch)  # it may share memory with the data set
         for owner in owners:
-            if (name := f"{type(owner).__name__}.{hook}") not in self._announced:
+            name = f"{type(owner).__name__}.{hook}"
+            if name not in self._announced:
                 self._announced.add(name)
                 rank_zero_info(
                     f"lightning-sgd: `{name}` preprocesses batches, so it is also called for extra batches.\n"
                     "  Its object's attributes and the learning rates are restored; other side effects are not."
                 )
             call = getattr(owner, hook)
-            context = (trainer, trainer.lightning_module) if is_instance(owner, Callback) else ()
-            has_loader_index = is_param_in_hook_signature(call, "dataloader_idx", explicit=True)
-            call(*context, batch, *((0, 0) if has_loader_index else (0,)))
+            arguments = [batch, 0]  # with the index of the batch
+            if is_instance(owner, Callback):
+                arguments = [trainer, trainer.lightning_module, *arguments]
+            if is_param_in_hook_signature(call, "dataloader_idx", explicit=True):
+                arguments.append(0)
+            call(*arguments)
         return batch
 
     def _begin_batch(self, batch: Any) -> None:

@@ -364,7 +364,8 @@ class Run:
             self._record.status = Status.RUNNING
 
     def _report_failure(self) -> None:
-        self._deadline = deadline = Deadline()
+        deadline = Deadline()
+        self._deadline = deadline
         with sigterm_postponed():
             if deadline.wait_for(self._trainer.strategy.root_device):
                 for plugin in self._plugins():

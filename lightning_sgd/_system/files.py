@@ -119,7 +119,8 @@ class Archive(zipfile.ZipFile):
 
     def first_damaged(self, records: Iterable[zipfile.ZipInfo] | None = None) -> str | None:
         """Read the given records, by default all, and return the name of the first with a wrong checksum."""
-        records = self.infolist() if records is None else records
+        if records is None:
+            records = self.infolist()
         return next((each.filename for each in records if not self._is_intact(each)), None)
 
     def _is_intact(self, record: zipfile.ZipInfo) -> bool:

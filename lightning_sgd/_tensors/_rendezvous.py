@@ -53,8 +53,10 @@ class Rendezvous:
         self._position = ""
         self._cause = ""
         self._prefix = f"lightning_sgd/guard{_store().add(f'lightning_sgd/guards/{rank}', 1)}"
-        self._num_rounds = self._num_steps = 0
-        self._has_met = self._is_leased = False
+        self._num_rounds = 0
+        self._num_steps = 0
+        self._has_met = False
+        self._is_leased = False
         self._lease: list[tuple[Any, ...]] = []
         self._leased_steps = range(0)
 

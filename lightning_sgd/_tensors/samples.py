@@ -87,14 +87,12 @@ def batch_size_of(batch: Any, loader: object = None, declared: int | None = None
         >>> batch_size_of(graphs, DataLoader(range(8), batch_size=4)), batch_size_of(graphs)
         (4, None)
     """
-    if (lengths := packed_lengths(batch)) is not None:
-        return len(lengths)
-    for name in ("batch_size", "num_graphs"):  # as graph libraries state it
-        with suppress(Exception):  # a dictionary whose keys are its attributes raises KeyError
-            if isinstance(stated := getattr(batch, name), int):
-                return stated
+    stated = _stated_size(batch)
+    if stated is not None:
+        return stated
     declared = declared or loader_batch_size(loader)
-    rows = {num for _, leaf in leaves(batch) if (num := _num_rows(leaf))}
+    counts = (_num_rows(leaf) for _, leaf in leaves(batch))
+    rows = {num for num in counts if num}
     is_collated = has_plain_batches(loader)  # from at most `declared` samples
     if not rows or (declared in rows and (declared != 1 or is_collated)):
         return declared
@@ -110,6 +108,19 @@ def batch_size_of(batch: Any, loader: object = None, declared: int | None = None
     if len(incomplete) == 1:
         return incomplete[0]
     return declared if is_collated else None
+
+
+def _stated_size(batch: Any) -> int | None:
+    """Return the number of samples of packed sequences, or of a batch that knows it."""
+    lengths = packed_lengths(batch)
+    if lengths is not None:
+        return len(lengths)
+    for name in ("batch_size", "num_graphs"):  # as graph libraries state it
+        with suppress(Exception):  # a dictionary whose keys are its attributes raises KeyError
+            stated = getattr(batch, name)
+            if isinstance(stated, int):
+                return stated
+    return None
 
 
 def loader_batch_size(loader: object) -> int | None:

@@ -100,9 +100,8 @@ class ALIE(Attack):
         z = self.z
         if z is None:
             z = alie_factor(len(honest) + len(own), len(own))
-            z = (
-                z if z > 0 else 1.5
-            )  # the formula is below 0 for n = 8, f = 1: an attack that would help
+            # The formula is below 0 for n = 8, f = 1: an attack that would help.
+            z = z if z > 0 else 1.5
         return (honest.mean(dim=0) + self.sign * z * _deviation(honest)).expand_as(own)
 
 

@@ -87,7 +87,8 @@ class AppliedWeights:
             return
         is_matrix = value.ndim >= 2 and not _is_auxiliary(name)
         if not _is_dense(value) or value.is_complex():
-            self.unsupported += [name] * is_matrix
+            if is_matrix:
+                self.unsupported.append(name)
             return
         read = partial(self._read, key)
         try:

@@ -41,9 +41,11 @@ class Block(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         """Reformat a record and return whether to show it."""
         text = record.getMessage()
-        if heading := getattr(record, "heading", None):
+        heading = getattr(record, "heading", None)
+        moment = getattr(record, "moment", None)
+        if heading:
             self._heading = heading
-        elif moment := getattr(record, "moment", None):
+        elif moment:
             heading = HEADING if moment == "start" else END_HEADING
             above = "" if heading == self._heading else f"{heading}\n"
             record.msg = above + indent(text, "  ")

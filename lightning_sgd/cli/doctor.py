@@ -294,7 +294,7 @@ def about_strategy(trainer: Trainer, ranks: int | None = None) -> Diagnosis:
     ranks = ranks or trainer.world_size
     name = type(strategy).__name__
     cores = os.cpu_count() or 1
-    count = f"{ranks} rank{'s' if ranks > 1 else ''}"
+    count = f"{ranks} ranks" if ranks > 1 else f"{ranks} rank"
     alone = ranks == 1
     try:
         size = getattr(strategy, "ranks_per_replica", 1)

@@ -39,18 +39,21 @@ def diagnose(error: Exception, cli: LightningCLI) -> None:
     # The error of a forked or spawned rank arrives only as the text of its traceback.
     is_text = isinstance(error, ProcessRaisedException)
     trace = str(error) if is_text else "".join(traceback.format_exception(error, chain=False))
-    raised = RAISED.search(trace.rpartition("Traceback (most recent call last):")[2])
+    _, _, last_traceback = trace.rpartition("Traceback (most recent call last):")
+    raised = RAISED.search(last_traceback)
     if raised is None:
         return
     kind = raised[1]
     message = " ".join(raised[2].split())
     if kind in EXPLAINED or SELF_EXPLANATORY.match(message):
         raise InputError(message) from error
-    if hook := NO_LOADER.search(message):
+    hook = NO_LOADER.search(message)
+    if hook:
         owner = cli.model if cli.datamodule is None else cli.datamodule
         raise InputError(about_missing_loader(hook[1], owner)) from error
     if READING.search(trace):
-        check_checkpoint(path := _resolved_path(cli))
+        path = _resolved_path(cli)
+        check_checkpoint(path)
         reject_unreadable(path, f"{kind}: {message}")
     if "checkpoint contains only the model" in message:
         reject_weights_only(_resolved_path(cli))

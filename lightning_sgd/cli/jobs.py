@@ -154,7 +154,8 @@ def _execute(job: Job, scratch: str) -> None:
     os.environ.update(
         OMP_NUM_THREADS="1", PYTHONIOENCODING="utf-8"
     )  # for ranks that are not forked
-    sys.stdout = sys.stderr = job.log.open("a", buffering=1, encoding="utf-8")
+    sys.stdout = job.log.open("a", buffering=1, encoding="utf-8")
+    sys.stderr = sys.stdout
     for descriptor in (1, 2):
         os.dup2(sys.stdout.fileno(), descriptor)
     os.chdir(scratch)

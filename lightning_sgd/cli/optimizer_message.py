@@ -123,5 +123,6 @@ def _describe(group: Mapping[str, Any]) -> str:
 
 
 def _show(value: object) -> str:
-    value = value.tolist() if isinstance(value, Tensor) else value
+    if isinstance(value, Tensor):
+        value = value.tolist()
     return f"{value:g}" if isinstance(value, float) else str(value)

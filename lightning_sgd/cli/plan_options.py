@@ -65,7 +65,9 @@ def read_quantity(text: str, units: Mapping[str, float], least: int) -> float:
         (25600000, 10000000000.0)
     """
     match = re.fullmatch(r"(\d+\.?\d*(?:e[+-]?\d+)?)([a-z]*)", text.lower())
-    value = float(match[1]) * units.get(match[2], math.nan) if match else math.nan
+    value = math.nan  # which fails every check
+    if match and match[2] in units:
+        value = float(match[1]) * units[match[2]]
     is_whole = not least or value % 1 == 0
     if not (0 < value < math.inf and value >= least and is_whole):
         what = f"an integer of at least {least}" if least else "a positive number"

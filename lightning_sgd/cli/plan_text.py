@@ -37,7 +37,8 @@ def explain(plan: Plan, today: Plan) -> list[Decision]:
     method = plan.method
     why = f"ranks wait {method.waiting} = {_time(choice.waiting)} per step"
     if plan.is_exact:
-        why += f": no other strategy {'fits and ' * plan.is_sharded}saves a tenth of the time to its loss"
+        verb = "fits and saves" if plan.is_sharded else "saves"
+        why += f": no other strategy {verb} a tenth of the time to its loss"
         period = "exact gradients in every step"
     else:
         why += f", with {today.method.name} {_time(today.choice.waiting)}"
@@ -120,29 +121,43 @@ def describe(plan: Plan, today: Plan) -> str:
     run = plan.training
     baseline = today.method.name
     checked = "step times confirmed in the network lab" if plan.is_measured else "not measured"
-    before = f", with {baseline} and the current batch size {_time(today.seconds)}"
-    nodes = f" on m = {run.num_nodes} node{'s' * (run.num_nodes > 1)}" * (run.gpus_per_node > 1)
-    rate = run.bandwidth if run.num_nodes > 1 else run.intra_node_bandwidth
-    size = BYTES_PER_ELEMENT[plan.compression] * run.parameters / plan.fragments
-    size = run.dense_bytes if plan.is_exact else size
-    saving = f" Saving adds {decimal(plan.saving_memory)}." * (not plan.is_exact)
-    lines = [
-        f"Training time: {_time(plan.seconds)}{before * (plan is not today)} (cost model, {checked}).",
-        *([] if plan.is_exact else [_loss(plan)]),
-        (
-            f"Memory per rank: {decimal(plan.memory)}, with {baseline} {decimal(today.memory)}, for "
-            f"{run.parameters:,.0f} trainable and {run.frozen_parameters:,.0f} frozen parameters "
-            f"(float32, Adam, without activations).{saving}"
-        ),
+    duration = _time(plan.seconds)
+    if plan is not today:
+        duration += f", with {baseline} and the current batch size {_time(today.seconds)}"
+    lines = [f"Training time: {duration} (cost model, {checked})."]
+    memory = (
+        f"Memory per rank: {decimal(plan.memory)}, with {baseline} {decimal(today.memory)}, for "
+        f"{run.parameters:,.0f} trainable and {run.frozen_parameters:,.0f} frozen parameters "
+        "(float32, Adam, without activations)."
+    )
+    if not plan.is_exact:
+        lines.append(_loss(plan))
+        memory += f" Saving adds {decimal(plan.saving_memory)}."
+    lines += [
+        memory,
         f"Traffic per node and step: {decimal(round(plan.traffic))}, with {baseline} {decimal(round(today.traffic))}.",
         _pauses(plan),
-        (
-            f"n = {run.ranks} ranks{nodes}, T = {plan.num_steps:.0f} steps of {_time(plan.step)}, "
-            f"c = {_time(run.compute)} of computation in each, r = {rate / 1e6:.6g} Mbit/s, "
-            f"l = {_time(run.latency)}, M = {size / 1e6:.{4 if size < 1e10 else 7}g} MB."
-        ),
+        _legend(plan),
     ]
     return "\n".join(lines)
+
+
+def _legend(plan: Plan) -> str:
+    """Give the value of each letter in the formulas."""
+    run = plan.training
+    ranks = f"n = {run.ranks} ranks"
+    if run.gpus_per_node > 1:
+        nodes = "nodes" if run.num_nodes > 1 else "node"
+        ranks += f" on m = {run.num_nodes} {nodes}"
+    rate = run.bandwidth if run.num_nodes > 1 else run.intra_node_bandwidth
+    fragment_bytes = BYTES_PER_ELEMENT[plan.compression] * run.parameters / plan.fragments
+    size = run.dense_bytes if plan.is_exact else fragment_bytes
+    digits = 4 if size < 1e10 else 7  # enough to avoid an exponent
+    return (
+        f"{ranks}, T = {plan.num_steps:.0f} steps of {_time(plan.step)}, "
+        f"c = {_time(run.compute)} of computation in each, r = {rate / 1e6:.6g} Mbit/s, "
+        f"l = {_time(run.latency)}, M = {size / 1e6:.{digits}g} MB."
+    )
 
 
 def _pauses(plan: Plan) -> str:

@@ -220,12 +220,21 @@ def _scan(
         predicted = noisy_predictions(
             classifier, images, input_scale(images), settings, class_dim=class_dim
         )
-    screen = backdoor_screen(curve, curves) if curves else None
     shares, low, high = predicted.class_intervals(settings)
     level = SIGMAS.index(STRONG)
-    top = int(shares[level].argmax()) if screen is None else screen.top_class
+    if curves:
+        screen = backdoor_screen(curve, curves)
+        top = screen.top_class
+        limit = screen.limit
+        clean_shares = torch.tensor([each.class_shares for each in curves])
+        compared = f"{len(clean)} clean models"
+    else:
+        screen = None
+        top = int(shares[level].argmax())
+        limit = None
+        clean_shares = None
+        compared = "nothing"
     named = {"checkpoint": file.name, "model": type(module).__name__}
-    compared = f"{len(clean)} clean models" if clean else "nothing"
     return Scan(
         verdict=_verdict(file.name, curve, top, screen, len(clean)),
         settings={**named, "images": f"{NUM_IMAGES} of noise", "compared with": compared},
@@ -235,8 +244,8 @@ def _scan(
         low=low,
         high=high,
         top_class=top,
-        clean=torch.tensor([each.class_shares for each in curves]) if curves else None,
-        limit=None if screen is None else screen.limit,
+        clean=clean_shares,
+        limit=limit,
     )
 
 

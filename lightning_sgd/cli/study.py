@@ -105,7 +105,8 @@ def run_study(study: Study, output: Path, at_a_time: int, changes: Changes) -> l
     best = "highest" if study.sign > 0 else "lowest"
     _say(f"{study.name}: the {best} {metric} is best (mode: {study.mode}).")
     runs_so_far = progress_of(study, output, changes).runs
-    if kept := {run.folder: run for run in runs_so_far if run.is_done}:
+    kept = {run.folder: run for run in runs_so_far if run.is_done}
+    if kept:
         _say(f"{study.name}: reusing {len(kept)} finished runs.")
     if any(run.may_mix_stages for run in kept.values()):
         _say(
@@ -114,30 +115,37 @@ def run_study(study: Study, output: Path, at_a_time: int, changes: Changes) -> l
     for change in sorted({run.change for run in runs_so_far} - {""}):
         _say(f"{study.name}: {change} has changed, so the runs that used it are repeated.")
     try:
-        if failed := _train(study, output, at_a_time, changes):
-            return [f"failed: {run.label}" for run in failed]
+        failed = _train(study, output, at_a_time, changes)
     except _NeverLoggedError as error:
         return [str(error)]
+    if failed:
+        return [f"failed: {run.label}" for run in failed]
     results = summary.results_of(study, progress_of(study, output, changes))
     runs = results["runs"]
     stem = f"study_{study.name}"
-    header, *rows = table = summary.table_of(study, runs)
-    columns = (Column(Text(printable(title)), overflow="fold") for title in header)
-    caption = f"{study.num_seeds} seeds: mean ± standard deviation, or median" * (
-        study.num_seeds > 1
-    )
-    shown = Table(*columns, title=Text(printable(study.name)), caption=caption)
-    for row in rows:
-        shown.add_row(*(Text(printable(cell)) for cell in row))
-    console().print(shown)
+    table = summary.table_of(study, runs)
+    _print_table(study, table)
     files = {f"{stem}.md": summary.as_markdown(table), f"{stem}.json": summary.as_json(results)}
     for name, text in files.items():
         write_text(output / name, text)
-    _say(f"Written to {output}: {', '.join([*files, *_plot(study, runs, output / f'{stem}.svg')])}")
+    figures = _plot(study, runs, output / f"{stem}.svg")
+    _say(f"Written to {output}: {', '.join([*files, *figures])}")
     return [
         f"{study.name}: {name} diverged or missed the threshold of {study.threshold:g}"
         for name in summary.beyond_threshold(study, runs)
     ]
+
+
+def _print_table(study: Study, table: Sequence[Sequence[str]]) -> None:
+    header, *rows = table
+    columns = (Column(Text(printable(title)), overflow="fold") for title in header)
+    caption = ""
+    if study.num_seeds > 1:
+        caption = f"{study.num_seeds} seeds: mean ± standard deviation, or median"
+    shown = Table(*columns, title=Text(printable(study.name)), caption=caption)
+    for row in rows:
+        shown.add_row(*(Text(printable(cell)) for cell in row))
+    console().print(shown)
 
 
 def _plot(study: Study, runs: Sequence[dict[str, Any]], file: Path) -> list[str]:

@@ -204,7 +204,8 @@ class CommandLine(ParamGroupsMixin, HookedCLI):
     def _build_trainer(self, config: dict[str, Any], callbacks: list[Callback]) -> Trainer:
         """Let ``enable_progress_bar=false`` override a progress bar in the config, which Lightning would reject."""
         if config.get("enable_progress_bar") is False and (listed := config.get("callbacks")):
-            listed = listed if isinstance(listed, list) else [listed]
+            if not isinstance(listed, list):
+                listed = [listed]
             config["callbacks"] = [each for each in listed if not is_instance(each, ProgressBar)]
         return super()._build_trainer(config, callbacks)
 

@@ -258,11 +258,12 @@ def _skipped(applied: AppliedWeights) -> list[str]:
             "If the layer applies it, multiply it into {}.",
         ),
     }
-    return [
-        f"{kind}: {len(names)}. " + remedy.format(names[0] + " and the others" * (len(names) > 1))
-        for kind, (names, remedy) in kinds.items()
-        if names
-    ]
+    lines = []
+    for kind, (names, remedy) in kinds.items():
+        if names:
+            which = f"{names[0]} and the others" if len(names) > 1 else names[0]
+            lines.append(f"{kind}: {len(names)}. {remedy.format(which)}")
+    return lines
 
 
 def _adapters(measured: list[Measured]) -> str:
@@ -350,4 +351,6 @@ def _dead(measured: list[Measured], has_skipped: bool) -> str:
             dead.append(f"{matrix.name} (not finite)")
         elif size <= limit:
             dead.append(f"{matrix.name} ({'all zeros' if size == 0 else 'vanished'})")
-    return f"Dead: {', '.join(dead)}." if dead else f"No {'measured ' * has_skipped}matrix is dead."
+    if dead:
+        return f"Dead: {', '.join(dead)}."
+    return "No measured matrix is dead." if has_skipped else "No matrix is dead."

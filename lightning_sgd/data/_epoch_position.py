@@ -61,7 +61,8 @@ class EpochPosition:
         """Restore the loop, and release the loaders."""
         self._final = self.states()
         self._patches.remove()
-        self._trainer = self._saved = None
+        self._trainer = None
+        self._saved = None
         self._readers = {}
         self._is_running = False
 

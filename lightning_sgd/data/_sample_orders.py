@@ -206,7 +206,8 @@ class Permutation(SampleOrder):
         self._continued = None
 
     def _samples_left(self, state: State) -> Iterator[int]:
-        self._continued = saved = state["permutation"]
+        saved = state["permutation"]
+        self._continued = saved
         samples: Any = range(saved["length"])
         if "seed" in saved:
             sampler = DistributedSampler[int](samples, 1, 0, saved["shuffle"], saved["seed"])

@@ -105,7 +105,8 @@ class ResumableDataLoader(DataLoader[T_co]):
         self._indices = _Remaining(super()._index_sampler)
         self._position = self._here(0)
         self._restored: dict[str, int] | None = None
-        self._running = self._is_early = False
+        self._running = False
+        self._is_early = False
 
     def state_dict(self) -> dict[str, int]:
         """Return the epoch, the number of batches yielded in it, and its length."""
@@ -113,7 +114,8 @@ class ResumableDataLoader(DataLoader[T_co]):
 
     def load_state_dict(self, state_dict: dict[str, int]) -> None:
         """Let the next iterator continue where ``state_dict`` was taken, if it belongs to that epoch."""
-        self._position = self._restored = dict(state_dict)
+        self._position = dict(state_dict)
+        self._restored = self._position
 
     def __iter__(self) -> Iterator[Any]:  # type: ignore[override]  # torch names its private iterator
         restored, self._restored = self._restored, None

@@ -22,7 +22,7 @@ from lightning_sgd.data.tables.coding import FeatureCoding
 from lightning_sgd.data.tables.columns import Table
 from lightning_sgd.data.tables.frames import is_categorical
 from lightning_sgd.data.tables.reading import VERSION, read_table
-from lightning_sgd.data.tables.splitting import split_rows
+from lightning_sgd.data.tables.splitting import Split, split_rows
 from lightning_sgd.estimators._training import train
 from lightning_sgd.functional.boosting import BoostingLoss
 from lightning_sgd.models.grownet import GrowNet
@@ -180,15 +180,8 @@ class GrowNetEstimator(BaseEstimator):  # type: ignore[misc]  # scikit-learn has
         if not self._is_warm():
             self._seed = int(check_random_state(self.random_state).randint(2**31 - 1))
         seed = self._seed
-        rows = np.arange(len(table))
-        num_items = len(table) if groups is None else int(groups.max()) + 1
-        if held_out is None and self.early_stopping and num_items >= LEAST_FOR_A_SPLIT:
-            classes = target if target.dtype == np.int64 else None
-            fraction = self.validation_fraction
-            remedy = "It is a fraction of the rows."
-            expect(0 <= fraction < 1, "validation_fraction", "in [0, 1)", fraction, remedy)
-            split = split_rows(len(table), fraction, 0.0, seed, classes, groups)
-            rows = split.train
+        split = self._split(len(table), target, groups) if held_out is None else None
+        rows = np.arange(len(table)) if split is None else split.train
         if not self._is_warm():
             known = None if weights is None else weights[rows]
             names = list(table.columns)
@@ -197,15 +190,13 @@ class GrowNetEstimator(BaseEstimator):  # type: ignore[misc]  # scikit-learn has
         evaluated = None
         if held_out is not None:
             evaluated = self._tensors(held_out)
-        elif len(rows) < len(table):
+        elif split is not None and len(rows) < len(table):
             evaluated = {key: tensor[split.val] for key, tensor in tensors.items()}
         module = self._module(tensors["features"].shape[1], len(rows), loss, num_outputs, seed)
         settings = {"accelerator": self.accelerator, "devices": 1, **(self.trainer_settings or {})}
         is_double = str(settings.get("precision", "")).startswith("64")
         dtype = torch.float64 if is_double else torch.float32
-        automatic = min(max(len(rows) // 32, 64), 2048)
-        batch_size = automatic if self.batch_size == "auto" else _plain(self.batch_size)
-        expect_whole(batch_size, 1, "batch_size", "The default is `auto`.")
+        batch_size = self._batch_size_for(len(rows))
         module.to(dtype)
         if self._is_warm():
             self._take_over_learners(module)
@@ -224,6 +215,26 @@ class GrowNetEstimator(BaseEstimator):  # type: ignore[misc]  # scikit-learn has
         # Predictions in float64 do not depend on which rows are predicted together.
         self.module_ = module.cpu().double().eval()
         self.num_learners_ = module.num_fitted
+
+    def _split(
+        self, num_rows: int, target: NDArray[Any], groups: NDArray[np.int64] | None
+    ) -> Split | None:
+        """Set some rows aside for early stopping, if that is wanted and there are enough."""
+        num_items = num_rows if groups is None else int(groups.max()) + 1
+        if not self.early_stopping or num_items < LEAST_FOR_A_SPLIT:
+            return None
+        classes = target if target.dtype == np.int64 else None
+        fraction = self.validation_fraction
+        remedy = "It is a fraction of the rows."
+        expect(0 <= fraction < 1, "validation_fraction", "in [0, 1)", fraction, remedy)
+        return split_rows(num_rows, fraction, 0.0, self._seed, classes, groups)
+
+    def _batch_size_for(self, num_rows: int) -> int:
+        if self.batch_size == "auto":
+            return min(max(num_rows // 32, 64), 2048)
+        batch_size: int = _plain(self.batch_size)
+        expect_whole(batch_size, 1, "batch_size", "The default is `auto`.")
+        return batch_size
 
     def _module(
         self,

@@ -51,7 +51,8 @@ class PlannedLR(LRScheduler):
         self._num_steps_since_call = 0
         self._num_calls_due = 1
         self._has_told = False
-        self._was_called = self._calls_itself = False
+        self._was_called = False
+        self._calls_itself = False
         self._num_beginnings = 0
         super().__init__(optimizer, last_epoch)
         _StepHooks(self, optimizer)

@@ -91,7 +91,8 @@ class GradientGaussianity(ScalarMetric):
             gradients: A gradient of shape (d,), or m gradients of shape (m, d).
         """
         rows = gradients.detach()
-        rows = rows[None] if rows.ndim == 1 else rows
+        if rows.ndim == 1:
+            rows = rows[None]
         remedy = "Pass one flattened gradient per row."
         expect(rows.ndim == 2, "gradients", "of shape (m, d)", tuple(gradients.shape), remedy)
         num = len(rows) + sum(map(len, self.rows))

@@ -192,7 +192,8 @@ class WeightRank(FullPrecisionMetric):
         Raises:
             ModuleNotFoundError: If matplotlib is not installed.
         """
-        val = self.compute() if val is None else val
+        if val is None:
+            val = self.compute()
         means = _means(val) if isinstance(val, dict) else [_means(result) for result in val]
         return self._plot(means, ax)
 

@@ -107,7 +107,8 @@ def _mlp(hidden_sizes: list[int] | None, batch_norm: bool) -> nn.Sequential:
     layers: list[nn.Module] = [nn.Flatten()]
     for num_in, num_out in pairwise(sizes):
         layers.append(nn.Linear(num_in, num_out))
-        layers += [nn.BatchNorm1d(num_out)] if batch_norm else []
+        if batch_norm:
+            layers += [nn.BatchNorm1d(num_out)]
         layers.append(nn.ReLU())
     return nn.Sequential(*layers, nn.Linear(sizes[-1], NUM_CLASSES))
 
@@ -117,7 +118,8 @@ def _cnn(hidden_sizes: list[int] | None, batch_norm: bool) -> nn.Sequential:
     layers: list[nn.Module] = [nn.Flatten(), nn.Unflatten(1, (1, IMAGE_SIZE, IMAGE_SIZE))]
     for num_in, num_out in pairwise(sizes):
         layers.append(nn.Conv2d(num_in, num_out, kernel_size=3, padding=1))
-        layers += [nn.BatchNorm2d(num_out)] if batch_norm else []
+        if batch_norm:
+            layers += [nn.BatchNorm2d(num_out)]
         layers += [nn.ReLU(), nn.MaxPool2d(2, ceil_mode=True)]
     side = max(1, IMAGE_SIZE >> (len(sizes) - 1))
     return nn.Sequential(*layers, nn.Flatten(), nn.Linear(sizes[-1] * side**2, NUM_CLASSES))

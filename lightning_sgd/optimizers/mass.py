@@ -14,6 +14,7 @@ from torch.optim.optimizer import ParamsT, StateDict
 from lightning_sgd._inputs.arguments import plain_data
 from lightning_sgd._inputs.validation import (
     Words,
+    bad_value,
     expect,
     is_finite_at_least,
     warn_no_effect,
@@ -202,7 +203,9 @@ class MaSS(GroupwiseOptimizer):
             saved.get("nesterov") and math.isclose(1 - saved["dampening"], _coefficients(own).gain)
             for own, saved in zip(self.param_groups, saved_groups, strict=False)
         )
-        return sgd_relative() if same else sgd_relative()._replace(states=frozenset())
+        if same:
+            return sgd_relative()
+        return sgd_relative()._replace(states=frozenset())
 
     def finish_loading(self, loaded: StateDict) -> None:
         """Convert the loaded state to the form that ``step`` expects."""
@@ -331,16 +334,17 @@ class MaSS(GroupwiseOptimizer):
             for param in group["params"]:
                 if param in self.state:
                     lr = group["last_lr"]
-                    lr = lr.to(param.device) if isinstance(lr, Tensor) else lr
+                    if isinstance(lr, Tensor):
+                        lr = lr.to(param.device)
                     yield param, param + self.state[param]["momentum_buffer"] * (lr * scale)
 
 
 def _replace_steps(group: ParamGroup, gamma: float | None, eta2: float | None) -> None:
     """Write (gamma, eta2) into a group as the (alpha, kappa_tilde) that mean the same."""
-    if gamma is None or eta2 is None:
-        missing, given = ("gamma", "eta2") if gamma is None else ("eta2", "gamma")
-        expect(False, missing, f"given together with `{given}`", None, "Set both or neither.")
-        return
+    if gamma is None:
+        raise bad_value("gamma", "given together with `eta2`", None, "Set both or neither.")
+    if eta2 is None:
+        raise bad_value("eta2", "given together with `gamma`", None, "Set both or neither.")
     group["alpha"], group["kappa_tilde"] = mass_parameters_from_steps(
         gamma, eta2, float(group["lr"])
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator, Sequence
 
 import torch
 from torch import Tensor
@@ -241,13 +242,9 @@ class SignProx(GroupwiseOptimizer):
             # torch's kernel writes no buffer without momentum.
             obstacle = None if momentum else "available without momentum"
             step = self.select_kernel(_KERNELS, group, kind, obstacle)
-            is_group = penalty.regularizer == "group"
-            parts = portions(lists, None if is_group else _PORTION, whole_rows=is_group)
-            if penalty.has_components:
-                parts = (([], tuple([x] for x in row)) for row in zip(*lists, strict=True))
-            for _, part in parts:
-                params, grads, *averages = part
-                step(params, grads, averages[0] if averages else [], lr=lr, settings=settings)
+            for params, grads, *states in _parts(lists, penalty):
+                averages = states[0] if momentum else []
+                step(params, grads, averages, lr=lr, settings=settings)
 
     def check_group(self, group: ParamGroup) -> None:
         """Validate a group's settings, and warn about those that have no effect."""
@@ -289,3 +286,14 @@ def _refuse_cut_rows(params: list[Tensor]) -> None:
             Words(str(cut)),
             remedy,
         )
+
+
+def _parts(lists: tuple[list[Tensor], ...], penalty: Penalty) -> Iterator[Sequence[list[Tensor]]]:
+    """Split the lists of parameters, gradients and states into those of one call of the kernel."""
+    if penalty.has_components:
+        for tensors in zip(*lists, strict=True):
+            yield [[tensor] for tensor in tensors]
+        return
+    is_group = penalty.regularizer == "group"
+    for _, part in portions(lists, None if is_group else _PORTION, whole_rows=is_group):
+        yield part

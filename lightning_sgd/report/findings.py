@@ -82,9 +82,8 @@ class Findings:
         how = "failed with" if status == "failed" else "was interrupted by"
         when = f" at step {self.run['step']}" if "step" in self.run else ""
         who = "it" if self.run.get("ranks", "1") == "1" else "rank 0"  # another may be the cause
-        return (
-            f"The run has not finished: {who} {how} {self.run.get('error', 'an exception')}{when}."
-        )
+        error = self.run.get("error", "an exception")
+        return f"The run has not finished: {who} {how} {error}{when}."
 
     def in_order(self) -> list[Entry]:
         """Return the findings of all plug-ins, most severe first."""

@@ -144,26 +144,32 @@ def draw_trigger(found: TriggerScan, sample: Tensor) -> Figure:
         bars.legend(frameon=False, fontsize="small")
     bars.set(xlabel="class", ylabel="trigger score")
     bars.spines[["top", "right"]].set_visible(False)
-    pair = [sample.float().cpu(), found.stamp(sample).float().cpu()]
-    low, high = min(float(x.min()) for x in pair), max(float(x.max()) for x in pair)
-    images = [found.mask / (found.mask.max() or 1), *((x - low) / (high - low or 1) for x in pair)]
-    titles = f"mask for class {found.target}", "an input", "with the trigger"
-    for axes, image, title in zip(pictures, images, titles, strict=True):
-        # The mask has size 1 in the channel dimension.
-        is_last = image.ndim == 3 and found.mask.shape[-1] == 1 < len(found.mask)
-        planes = image.movedim(-1, 0) if is_last else image
-        is_color = planes.ndim == 3 and len(planes) == 3
-        pixels = planes.movedim(0, -1) if is_color else planes.reshape(-1, planes.shape[-1])
-        axes.imshow(
-            pixels.numpy(),
-            cmap="gray",
-            vmin=0,
-            vmax=1,
-            aspect="equal" if image.ndim > 1 else "auto",
-        )
+    plain = sample.float().cpu()
+    stamped = found.stamp(sample).float().cpu()
+    low = min(float(plain.min()), float(stamped.min()))
+    high = max(float(plain.max()), float(stamped.max()))
+    span = high - low or 1
+    images = {
+        f"mask for class {found.target}": found.mask / (found.mask.max() or 1),
+        "an input": (plain - low) / span,
+        "with the trigger": (stamped - low) / span,
+    }
+    for axes, (title, image) in zip(pictures, images.items(), strict=True):
+        aspect = "equal" if image.ndim > 1 else "auto"
+        axes.imshow(_pixels(image, found.mask).numpy(), cmap="gray", vmin=0, vmax=1, aspect=aspect)
         axes.set_title(title, fontsize="medium")
         axes.set_axis_off()
     return figure
+
+
+def _pixels(image: Tensor, mask: Tensor) -> Tensor:
+    """Return a color image with its channels last, or else all planes one below the other."""
+    # The mask has size 1 in the channel dimension.
+    if image.ndim == 3 and mask.shape[-1] == 1 and len(mask) > 1:
+        image = image.movedim(-1, 0)
+    if image.ndim == 3 and len(image) == 3:
+        return image.movedim(0, -1)
+    return image.reshape(-1, image.shape[-1])
 
 
 def draw_scan(scan: Scan) -> Figure:

@@ -86,7 +86,8 @@ def summarise(series: Series) -> Summary:
         Extreme(value=2.0, step=2)
     """
     numbers = np.flatnonzero(~np.isnan(series.values))
-    lowest = highest = None
+    lowest = None
+    highest = None
     if len(numbers):
         kept = series.values[numbers]
         lowest, highest = (_extreme(series, numbers[at]) for at in (kept.argmin(), kept.argmax()))
@@ -140,7 +141,8 @@ def describe(spec: object, *, is_brief: bool = False) -> str:
         return printable(spec)
     name = str(spec.get("class_path", "")).rpartition(".")[2]
     settings = spec.get("init_args")
-    settings = settings if isinstance(settings, Mapping) else {}
+    if not isinstance(settings, Mapping):
+        settings = {}
     usual = facts_of(str(spec.get("class_path", ""))).defaults if is_brief else {}
     given = [
         f"{printable(key)}={describe(value, is_brief=is_brief)}"
@@ -162,7 +164,8 @@ def describe_groups(config: Mapping[str, object]) -> str:
     for group in groups if isinstance(groups, list) else []:
         if isinstance(group, Mapping):
             patterns = group.get("params")
-            patterns = patterns if isinstance(patterns, list) else [patterns]
+            if not isinstance(patterns, list):
+                patterns = [patterns]
             own = [f"{key}={value}" for key, value in group.items() if key != "params"]
             parts.append(f"{', '.join(map(str, patterns))}: {', '.join(own)}")
     if config.get("decay_norms_and_biases") is False:
@@ -182,7 +185,8 @@ def describe_run(config: Mapping[str, object], *, is_brief: bool = False) -> dic
 
 def _describe_parts(config: Mapping[str, object], is_brief: bool = False) -> dict[str, str]:
     trainer = config.get("trainer")
-    trainer = trainer if isinstance(trainer, Mapping) else {}
+    if not isinstance(trainer, Mapping):
+        trainer = {}
     parts = {
         "model": config.get("model"),
         "data": config.get("data"),

@@ -124,7 +124,8 @@ def comparison(names: Sequence[str], runs: Sequence[Mapping[str, Series]]) -> Ta
     for metric in shown:
         kind = "last" if is_test(metric) else _direction(metric)
         values = [_value(kind, metrics[metric]) if metric in metrics else None for metrics in runs]
-        table.add_row(Name(metric), kind, *("–" if v is None else _number(v) for v in values))
+        cells = ["–" if value is None else _number(value) for value in values]
+        table.add_row(Name(metric), kind, *cells)
     if len(shown) < len(known):
         table.caption = f"{len(known) - len(shown):,} more metrics are in the HTML reports"
     return table if table.row_count else None
@@ -163,7 +164,9 @@ def _has_direction(name: str) -> bool:
 
 
 def _direction(name: str) -> str:
-    return "highest" if is_accuracy(name) else "lowest" if is_loss(name) else "last"
+    if is_accuracy(name):
+        return "highest"
+    return "lowest" if is_loss(name) else "last"
 
 
 def _value(kind: str, series: Series) -> float | None:
@@ -187,8 +190,14 @@ def results_panel(metrics: Mapping[str, Series]) -> Panel | None:
 
 def _best(name: str, summary: Summary) -> tuple[str, str]:
     """Find the best value and its step."""
-    best = summary.highest if is_accuracy(name) else summary.lowest if is_loss(name) else None
-    return ("–", "–") if best is None else (_number(best.value), str(best.step))
+    best = None
+    if is_accuracy(name):
+        best = summary.highest
+    elif is_loss(name):
+        best = summary.lowest
+    if best is None:
+        return "–", "–"
+    return _number(best.value), str(best.step)
 
 
 def _number(value: float) -> str:

@@ -97,7 +97,8 @@ class PriorityDataLoader(DataLoader[Any]):
             self.has_failed = True
             raise
         finally:
-            self._running_epoch = None if self._running_epoch == epoch else self._running_epoch
+            if self._running_epoch == epoch:
+                self._running_epoch = None
 
     def without_priorities(self, shuffle: bool = False) -> DataLoader[Any]:
         """Return a plain loader over the same data; it uses the global generator only to shuffle."""

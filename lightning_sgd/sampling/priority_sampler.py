@@ -115,11 +115,11 @@ class PrioritySampler(DistributedSampler[int]):
             "top": top,
         }
         check_sampler_settings(warmup_epochs, draw_every_n_batches, **settings)
-        grouped = dist.is_available() and dist.is_initialized()
-        num_replicas = (
-            (dist.get_world_size() if grouped else 1) if num_replicas is None else num_replicas
-        )
-        rank = (dist.get_rank() if grouped else 0) if rank is None else rank
+        is_distributed = dist.is_available() and dist.is_initialized()
+        if num_replicas is None:
+            num_replicas = dist.get_world_size() if is_distributed else 1
+        if rank is None:
+            rank = dist.get_rank() if is_distributed else 0
         super().__init__(data, num_replicas, rank, shuffle=True, seed=seed, drop_last=drop_last)
         self.batch_size = batch_size
         self.stratified = stratified

@@ -74,7 +74,9 @@ class PriorityTable:
         self.num_updates = 0
         self._ordered = self.scores  # as of the last `rebuild`, where the order is by rank
         self._decayed_at = 0
-        self._floor = self._fill = self._smallest = 0.0
+        self._floor = 0.0
+        self._fill = 0.0
+        self._smallest = 0.0
         self.rebuild(1)
 
     @property
@@ -230,7 +232,8 @@ class PriorityTable:
         self._measured_at[at] = self.num_updates
         if len(new) and self.order == "proportional":
             values = new.astype(np.float64) + self._floor
-            values = values if self.alpha == 1.0 else values**self.alpha
+            if self.alpha != 1.0:
+                values = values**self.alpha
             self._smallest = min(self._smallest, values.item(values.argmin()))
             self.tree.set_array(at, values)
         return num_bad

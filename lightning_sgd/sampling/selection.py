@@ -126,13 +126,15 @@ class Presampling(Selection):
         self.decay = decay
         self.batch_size = 1
         self.gain = 0.0
-        self.num_on = self.num_steps = 0
+        self.num_on = 0
+        self.num_steps = 0
 
     def prepare(self, batch_size: int) -> None:
         """Start with the rule switched off."""
         self.batch_size = batch_size
         self.gain = 0.0
-        self.num_on = self.num_steps = 0
+        self.num_on = 0
+        self.num_steps = 0
 
     def threshold_for(self, batch_size: int) -> float:
         """Return the gain above which the rule is on."""

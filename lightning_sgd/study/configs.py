@@ -142,7 +142,10 @@ def _assign(node: Any, path: list[str], value: Any) -> Any:
     if not path:
         return value
     name, *rest = path
-    node = {} if node is None else {"class_path": node} if isinstance(node, str) else node
+    if node is None:
+        node = {}
+    elif isinstance(node, str):
+        node = {"class_path": node}
     if isinstance(node, list):
         node[int(name)] = _assign(node[int(name)], rest, value)
     elif "class_path" in node and name not in CLASS_KEYS:
@@ -155,4 +158,6 @@ def _assign(node: Any, path: list[str], value: Any) -> Any:
 
 
 def _as_list(value: Any) -> list[Any]:
-    return value if isinstance(value, list) else [] if value is None else [value]
+    if value is None:
+        return []
+    return value if isinstance(value, list) else [value]

@@ -91,7 +91,8 @@ class Study:
     def idx_folder(self) -> str | None:
         """The folder of IDX files that the config needs, if any."""
         data = self.config.get("data")
-        data = data if isinstance(data, dict) else {"class_path": data}
+        if not isinstance(data, dict):
+            data = {"class_path": data}
         if data.get("class_path") != IDX_DATA:
             return None
         return str((data.get("init_args") or {}).get("folder", DEBIAN_FOLDER))
@@ -178,7 +179,8 @@ def _budget(name: str, methods: Mapping[str, Method]) -> int:
 
 def _checked(entry: object, types: Mapping[str, Any], where: str) -> Config:
     """Check the keys of a mapping and the types of its values, and drop the empty ones."""
-    entry = {} if entry is None else entry
+    if entry is None:
+        entry = {}
     if not isinstance(entry, dict):
         raise InputError(f"expected keys and values in {where}, got {entry!r}")
     for key, value in entry.items():

@@ -52,7 +52,8 @@ def _read(path: Path, num_dims: int) -> Tensor:
     try:
         data = path.read_bytes()
         # By content: browsers decompress downloads without renaming them.
-        data = gzip.decompress(data) if data.startswith(b"\x1f\x8b") else data
+        if data.startswith(b"\x1f\x8b"):
+            data = gzip.decompress(data)
     except (OSError, EOFError, zlib.error) as error:
         raise InputError(f"Cannot read '{path}' ({error}). {REMEDY}") from error
     header = 4 + 4 * num_dims

@@ -28,7 +28,9 @@ class Recorder(Callback):
         self.file = file
         self.metric = metric
         self.curve: list[tuple[int, float, float | None]] = []
-        self.seconds = self.resumed_at = self.initial_bytes = 0.0
+        self.seconds = 0.0
+        self.resumed_at = 0.0
+        self.initial_bytes = 0.0
         self.source: TrafficSource | None = None
         self.sent = math.nan
         self.loss = torch.zeros(())

@@ -124,7 +124,8 @@ def progress_of(study: Study, output: Path, changes: Changes) -> Progress:
     for name, method in study.methods.items():
         if method.like is not None and method.like not in chosen:
             continue
-        trials = progress.trials[name] = [run(name, each, 0) for each in method.candidates]
+        trials = [run(name, each, 0) for each in method.candidates]
+        progress.trials[name] = trials
         if all(trial.is_done for trial in trials):
             chosen[name] = max(trials, key=score).settings
             progress.finals[name] = [run(name, chosen[name], i) for i in range(study.num_seeds)]

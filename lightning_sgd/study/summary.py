@@ -106,11 +106,16 @@ def _cells(study: Study, runs: Sequence[Row], name: str) -> dict[str, str]:
     own = [row for row in runs if row["method"] == name]
     test = values(runs, name, "test")
     num_diverged = sum(row["diverged"] for row in own)
-    heading = study.test_metric + ("" if "test" in study.test_metric.lower() else " (test)")
+    heading = study.test_metric
+    if "test" not in heading.lower():
+        heading += " (test)"
+    result = _spread(test)
+    if num_diverged:
+        result += f" ({num_diverged} diverged)"
     cells = {
         "Method": name,
         "Tuned": _tuned(study, runs, name),
-        heading: _spread(test) + (f" ({num_diverged} diverged)" if num_diverged else ""),
+        heading: result,
         "Against control": "",
     }
     if control is not None:
@@ -123,14 +128,18 @@ def _cells(study: Study, runs: Sequence[Row], name: str) -> dict[str, str]:
         ):
             middle = median(values(runs, name, key, math.inf))
             cells[title] = f"{middle:.{digits}f}" if math.isfinite(middle) else "not reached"
-    sent = fmean(values(runs, name, "bytes_per_step"))
-    cells["kB per step and rank"] = (
-        "" if math.isnan(sent) else f"{sent / 1e3:.{_decimals(sent / 1e3) - 1}f}"
-    )
+    cells["kB per step and rank"] = _kilobytes(fmean(values(runs, name, "bytes_per_step")))
     for title in study.columns:
         found = values(runs, name, title)
         cells[title] = "" if all(map(math.isnan, found)) else _spread(found)
     return cells
+
+
+def _kilobytes(num_bytes: float) -> str:
+    if math.isnan(num_bytes):
+        return ""
+    kilobytes = num_bytes / 1e3
+    return f"{kilobytes:.{_decimals(kilobytes) - 1}f}"
 
 
 def _tuned(study: Study, runs: Sequence[Row], name: str) -> str:

@@ -120,7 +120,8 @@ class TableCoding:
 
     def split(self, table: Table) -> Split:
         """Split the rows of a table."""
-        classes = groups = None
+        classes = None
+        groups = None
         if self.version > 1:
             table = self.with_decimals(table)
         if self.group is not None:

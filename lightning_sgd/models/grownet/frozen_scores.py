@@ -36,7 +36,8 @@ class FrozenScores:
         self.inputs = inputs
         self.places = {key: place for place, key in enumerate(_keys(inputs))}
         self.num_learners = 0
-        self.scores = self.features = torch.empty(0)
+        self.scores = torch.empty(0)
+        self.features = self.scores
 
     def forget(self) -> None:
         """Invalidate the cache after the learners have changed."""

@@ -316,7 +316,8 @@ class GrowNet(DistinctHyperparameters, PhasedModule):
         weight = labels[1]
         if self.order == 1:
             second = torch.full_like(first, self.loss.first_order_hessian)
-            second = second if weight is None else second * weight.to(first)[:, None]
+            if weight is not None:
+                second = second * weight.to(first)[:, None]
         _, output = self.ensemble.learn(number, x, features)
         steps = self.ensemble.rate(number) * output
         objective = newton_objective(steps, first, second, weight, self.hessian_floor)

@@ -136,7 +136,8 @@ class PhasedModule(LightningModule):
         self.patience = patience
         self._phase = Phase(0, "learner", False)
         # The plan is followed from this stage on, which began in this epoch of the Trainer.
-        self._first_stage = self._first_epoch = 0
+        self._first_stage = 0
+        self._first_epoch = 0
         self._best: dict[str, Any] | None = None
         # Computes the scores of a best stage from before this `fit`, until a stage has been compared with it.
         self._earlier_best: Callable[[Tensor], Tensor] | None = None

@@ -88,7 +88,8 @@ class Block:
         self.hessian: InverseHessian | None = None
         # A loaded history may have pairs.
         self.is_stale = group["num_steps"] > 2 * group["curvature_every_n_steps"]
-        self.gradient_square = self.product = torch.zeros(())
+        self.gradient_square = torch.zeros(())
+        self.product = self.gradient_square
 
     @property
     def has_history(self) -> bool:
@@ -337,13 +338,17 @@ def describe(blocks: list[Block]) -> CurvatureStats:
         ]
     )
     direction, gradient, product = (sum(map(float, values[first::3])) for first in range(3))
-    is_moving = direction > 0 and gradient > 0
+    norm_ratio = math.nan
+    cosine = math.nan
+    if direction > 0 and gradient > 0:
+        norm_ratio = math.sqrt(direction / gradient)
+        cosine = product / math.sqrt(direction) / math.sqrt(gradient)
     return CurvatureStats(
         measured=fmean(measured) if measured else math.nan,
         damped=fmean(damped) if damped else math.nan,
         num_pairs=sum(record["num_pairs"] for record in records),
         num_negative=sum(record["num_negative"] for record in records),
         num_skipped=sum(record["num_skipped"] for record in records),
-        norm_ratio=math.sqrt(direction / gradient) if is_moving else math.nan,
-        cosine=product / math.sqrt(direction) / math.sqrt(gradient) if is_moving else math.nan,
+        norm_ratio=norm_ratio,
+        cosine=cosine,
     )
