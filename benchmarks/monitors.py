@@ -123,8 +123,8 @@ def measure(job: str, name: str, module: LightningModule, epochs: int, data: Any
     spent = [0.0]
     for hook in HOOKS:
         setattr(monitor, hook, timed(getattr(monitor, hook), spent))
-    looks = count_calls(monitor, "look")
-    cheap_looks = count_calls(monitor, "cheap_look")
+    looks = count_calls(monitor, "measure")
+    cheap_looks = count_calls(monitor, "measure_cheaply")
     trainer = Trainer(
         max_epochs=epochs,
         accelerator="cpu",

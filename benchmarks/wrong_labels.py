@@ -279,7 +279,7 @@ class Snapshots(HardSampleMonitor):
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Take a snapshot."""
-        self.look(trainer, pl_module)
+        self.measure(trainer, pl_module)
         self.kept.append((self.ranking_scores, self.describe_end(trainer, pl_module)))
 
 

@@ -134,18 +134,25 @@ class ByzantineMonitor(Monitor):
         return {**super().identity(), **alarm}
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Gather the names of the hosts; then look for the first time."""
+        """Gather the names of the hosts; then measure for the first time."""
         size = trainer.world_size // _num_replicas(trainer)
         device = trainer.strategy.root_device
-        place = socket.gethostname() + f" ({device})" * (size == 1 and device.type != "cpu")
+        place = socket.gethostname()
+        if size == 1 and device.type != "cpu":
+            place += f" ({device})"
         self.hosts = list(map(printable, gather_texts(trainer, place)[::size]))
-        self._unit = "replica" if size > 1 else "rank" if trainer.world_size > 1 else "micro_batch"
+        if size > 1:
+            self._unit = "replica"
+        elif trainer.world_size > 1:
+            self._unit = "rank"
+        else:
+            self._unit = "micro_batch"
         super().on_train_start(trainer, pl_module)
 
     def on_train_batch_start(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
     ) -> None:
-        """Request distances in a step that is followed by a look."""
+        """Request distances in a step that is followed by a measurement."""
         strategy = trainer.strategy
         is_due = self.schedule.is_due(self._count(trainer) + 1)
         wanted = self.is_due(trainer, ahead=1) or (is_due and trainer.is_last_batch)
@@ -157,7 +164,7 @@ class ByzantineMonitor(Monitor):
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, *args: Any, **kwargs: Any
     ) -> None:
-        """Count the workers that the rule rejected; look, if it is time to."""
+        """Count the workers that the rule rejected; measure, if it is time to."""
         self._count_rejections(trainer)
         super().on_train_batch_end(trainer, pl_module, *args, **kwargs)
         if isinstance(trainer.strategy, ReportsAggregation):
@@ -254,7 +261,7 @@ class ByzantineMonitor(Monitor):
                 advice = "Check its data, its memory and its hardware."
             rank_zero_warn(f"{self._name(worker)} {found[worker]}. {advice}")
 
-    def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
+    def measure(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Read the report of the strategy on its last step."""
         report = next((r for r in _reports(trainer) if r.step is not None), None)
         units = _num_units(trainer, report)

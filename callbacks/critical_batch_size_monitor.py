@@ -15,7 +15,7 @@ from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
 from lightning_sgd._run._message import MessageLike
 from lightning_sgd._run.finding import Finding, same_data, sentences, with_advice
-from lightning_sgd._run.preflight import ENOUGH_LOOKS
+from lightning_sgd._run.preflight import ENOUGH_MEASUREMENTS
 from lightning_sgd.callbacks._monitoring.collected import Collected
 from lightning_sgd.callbacks._monitoring.extra_batches import can_draw
 from lightning_sgd.callbacks._monitoring.figures import label_plainly
@@ -212,10 +212,15 @@ class CriticalBatchSizeMonitor(StepMonitor):
         interval = settings.pop("interval")
         return {**settings, "window": self.window, "interval": interval}
 
-    def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
+    def measure(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Collect gradients, and measure their noise and signal."""
         kinds = {type(optimizer) for optimizer in trainer.optimizers}
-        self._rule = "SGD" if kinds == {SGD} else "Adam" if kinds <= {Adam, AdamW} else None
+        if kinds == {SGD}:
+            self._rule = "SGD"
+        elif kinds <= {Adam, AdamW}:
+            self._rule = "Adam"
+        else:
+            self._rule = None
         estimate = self._recorder.estimate_noise(trainer, self._is_final)
         if estimate is None:
             return {}
@@ -266,7 +271,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
             found += ASSUMPTION
 
         # The noise scale of the initial weights is far below that of later steps.
-        if times[0] == 0 and len(times) < ENOUGH_LOOKS:
+        if times[0] == 0 and len(times) < ENOUGH_MEASUREMENTS:
             finding = _inconclusive(f"too early to recommend a batch size: {found}.")
         elif size is None:
             finding = _inconclusive(f"the batch size is unknown: {found}.", _MEANING)

@@ -77,7 +77,7 @@ class CurvatureMonitor(Monitor):
     ) -> None:
         super().__init__(every_n_steps, every_n_epochs, max_overhead, default_every_n_steps=50)
 
-    def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
+    def measure(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Read the optimizer's curvature statistics."""
         stats = _stats(trainer)
         if stats is None:

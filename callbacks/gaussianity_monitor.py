@@ -198,7 +198,7 @@ class GaussianityMonitor(GradientMonitor):
         interval = settings.pop("interval")
         return {**settings, **asdict(self.settings), "interval": interval}
 
-    def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
+    def measure(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Collect gradients, and test their noise."""
         sample = self.collector.sample(trainer, pl_module, budget=self)
         if sample is None or len(sample.rows) < MIN_GRADIENTS:

@@ -16,7 +16,7 @@ from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, warn_outside_intended_use
 from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, result, with_caveat
-from lightning_sgd._run.preflight import ENOUGH_LOOKS
+from lightning_sgd._run.preflight import ENOUGH_MEASUREMENTS
 from lightning_sgd._run.protocols import GivesVotes, refuse_cut_gradients
 from lightning_sgd._tensors.distributed import reduce_mean
 from lightning_sgd._tensors.shards import full_tensor, refuse_flattened_model
@@ -165,7 +165,7 @@ class GradientErrorMonitor(Monitor):
         """Release the gradients of the last step."""
         self._held = {}
 
-    def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
+    def measure(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Compress copies of the gradients, and fit the model."""
         if callable(self.compressor):
             compress = foreign_code(self.compressor)
@@ -221,7 +221,7 @@ class GradientErrorMonitor(Monitor):
         )
         details = f"The last one has cosine {self.last_cosine:.6f} with its compressed form."
         finding = result(f"{found}.{overflows}", details=details)
-        if num < min(self.window, ENOUGH_LOOKS):
+        if num < min(self.window, ENOUGH_MEASUREMENTS):
             return [self._with_too_few(finding, trainer, num)]
         if self.problem is None:
             return [finding]

@@ -165,9 +165,12 @@ class TailIndexMonitor(StepMonitor):
         save_figure: bool = True,
         source: Source = "auto",
     ) -> None:
-        wants_passes = (num_batches, batch_size, train_mode, loss_fn) != (64, None, True, None)
+        # These arguments apply only to extra passes.
+        wants_passes = (
+            num_batches != 64 or batch_size is not None or not train_mode or loss_fn is not None
+        )
         chosen = self.choose_source(source, wants_passes=wants_passes)
-        self._num_recorded = num_coordinates and min(num_coordinates, MAX_RECORDED)
+        self._num_recorded = None if num_coordinates is None else min(num_coordinates, MAX_RECORDED)
         remedy = "Noise is measured by differences between gradients; the default is 64."
         expect(num_batches >= 2, "num_batches", "at least 2", num_batches, remedy)
         collector = GradientCollector(
@@ -194,7 +197,7 @@ class TailIndexMonitor(StepMonitor):
         self.profiles: dict[str, list[float]] = {}
         self.verdict: str = "undecided"
 
-    def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
+    def measure(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Collect gradients, and estimate the tail index of their noise."""
         self._norms.update(trainer)
         found = self._analyze(self._recorder.sample(trainer, self._is_final))
@@ -206,12 +209,7 @@ class TailIndexMonitor(StepMonitor):
         self.history.add(found["step"], found["values"])
         self.profiles = found["profiles"]
         self.verdict = found["verdict"]
-        values = found["values"] | {f"coordinate/{name}": x for name, x in found["layers"].items()}
-        indices = (name for name in values if name not in ("coordinate_error", "zero_fraction"))
-        values |= {name: _index_or_nan(values[name]) for name in indices}
-        if math.isnan(values["coordinate"]):
-            values["coordinate_error"] = math.nan
-        return {f"tail_index/{name}": value for name, value in values.items()}
+        return _metrics(found["values"], found["layers"])
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, *args: Any, **kwargs: Any
@@ -240,19 +238,23 @@ class TailIndexMonitor(StepMonitor):
             return findings
         tails = self._judge_tails()
         if tails.code == "heavy_tails" and self._clipping.is_possible:
-            judged = {each.values["optimizer"] for each in findings}
-            precautions = [
-                self._clipping.precaution(norms, self._of(index))
-                for index, norms in sorted(self.gradient_norms.items())
-                if index not in judged
-            ]
-            if not (findings or any(precautions)):
-                precautions = ["If the loss spikes, set `gradient_clip_val`."]
-            for precaution in dict.fromkeys(precautions):
+            for precaution in self._precautions(findings):
                 tails = with_advice(tails, precaution)
         if self._norms.num_recorded < self._norms.num_steps:
             tails = with_details(tails, "Some steps were not read; `max_overhead=None` reads all.")
         return [tails, *findings]
+
+    def _precautions(self, findings: list[Finding]) -> list[str]:
+        """Return the advice on clipping for the optimizers that have no finding of their own."""
+        judged = {each.values["optimizer"] for each in findings}
+        precautions = [
+            self._clipping.precaution(norms, self._of(index))
+            for index, norms in sorted(self.gradient_norms.items())
+            if index not in judged
+        ]
+        if not findings and not any(precautions):
+            return ["If the loss spikes, set `gradient_clip_val`."]
+        return list(dict.fromkeys(precautions))  # each one once, in their order
 
     def _judge_norms(self) -> list[Finding]:
         findings = []
@@ -312,7 +314,8 @@ class TailIndexMonitor(StepMonitor):
         error = last["coordinate_error"]
         verdict, code = self._interpret(alpha, error)
         details = f"It was measured at step {self.times[-1]}."
-        if (zeros := last["zero_fraction"]) >= MANY_ZEROS:
+        zeros = last["zero_fraction"]
+        if zeros >= MANY_ZEROS:
             details += f" Gradients are sparse ({zeros:.0%} zeros),"
             details += " which biases `tail_index/pooled*` but not this index."
         finding = Finding(
@@ -331,20 +334,19 @@ class TailIndexMonitor(StepMonitor):
     def _interpret(self, alpha: float, error: float) -> tuple[str, str]:
         """Return the verdict that follows from the printed estimate, in words and as a code."""
         is_below_two = alpha + SIGMAS * error < 2
-        if alpha - 2 * error >= NEARLY_GAUSSIAN:
+        lowest = alpha - 2 * error
+        seems_heavy = 0 < alpha < NEARLY_GAUSSIAN
+        if lowest >= NEARLY_GAUSSIAN:
             tails = "has nearly Gaussian tails" if is_below_two else "shows no heavy tails"
             return f"gradient noise {tails}", "light_tails"
-        if 0 < alpha < NEARLY_GAUSSIAN and is_below_two:
-            kind = (
-                "heavy, α-stable tails"
-                if self.verdict == "stable"
-                else "heavier tails than a Gaussian"
-            )
-            return f"gradient noise has {kind}", "heavy_tails"
-        if alpha - 2 * error >= MODERATE:
+        if seems_heavy and is_below_two:
+            if self.verdict == "stable":
+                return "gradient noise has heavy, α-stable tails", "heavy_tails"
+            return "gradient noise has heavier tails than a Gaussian", "heavy_tails"
+        if lowest >= MODERATE:
             kind = "slightly heavy tails" if is_below_two else "at most moderately heavy tails"
             return f"gradient noise has {kind}", "moderate_tails"
-        if 0 < alpha < NEARLY_GAUSSIAN:
+        if seems_heavy:
             return "gradient noise may have heavy tails", "tails_inconclusive"
         return "the tail index is inconclusive", "tails_inconclusive"
 
@@ -375,14 +377,17 @@ class TailIndexMonitor(StepMonitor):
         """Restore :meth:`state_dict`."""
         super().load_state_dict(state_dict)
         self._norms = GradientNorms()
-        if norms := state_dict.get("recorder") or state_dict.get("norms"):
+        norms = state_dict.get("recorder") or state_dict.get("norms")
+        if norms:
             self._norms.load_state_dict(norms)
         self.history = TimeSeries.from_state(state_dict)
         self.profiles = {name: list(profile) for name, profile in state_dict["profiles"].items()}
         self.verdict = state_dict["verdict"]
 
     def _followers(self) -> list[Follower]:
-        return [self._recorder] if self._unsupported else [self._recorder, self._norms]
+        if self._unsupported:
+            return [self._recorder]
+        return [self._recorder, self._norms]
 
     def _analyze(self, sample: GradientSample | None) -> dict[str, Any]:
         """Return the indices of a sample as plain data, which can be sent to other ranks."""
@@ -398,9 +403,9 @@ class TailIndexMonitor(StepMonitor):
             "zero_fraction": found.coordinate.zero_fraction,
         }
         if self._recorder.is_successive:
-            values["coordinate"], values["coordinate_error"] = successive_tail_index(
-                sample.rows, generator
-            )
+            alpha, error = successive_tail_index(sample.rows, generator)
+            values["coordinate"] = alpha
+            values["coordinate_error"] = error
         profiles = {
             "coordinate": list(found.coordinate.profile),
             "pooled": list(found.pooled_profile.profile),
@@ -412,6 +417,18 @@ class TailIndexMonitor(StepMonitor):
             "profiles": profiles,
             "verdict": found.coordinate.verdict,
         }
+
+
+def _metrics(values: Mapping[str, float], layers: Mapping[str, float]) -> dict[str, float]:
+    """Return the values to log, with NaN for the estimates that are no tail index."""
+    metrics = dict(values)
+    for name in ("coordinate", "pooled", "pooled_shuffled"):
+        metrics[name] = _index_or_nan(values[name])
+    for layer, alpha in layers.items():
+        metrics[f"coordinate/{layer}"] = _index_or_nan(alpha)
+    if math.isnan(metrics["coordinate"]):
+        metrics["coordinate_error"] = math.nan
+    return {f"tail_index/{name}": value for name, value in metrics.items()}
 
 
 def _index_or_nan(alpha: float) -> float:

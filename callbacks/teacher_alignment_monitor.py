@@ -168,7 +168,7 @@ class TeacherAlignmentMonitor(Monitor):
         )
         super().on_train_start(trainer, pl_module)
 
-    def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
+    def measure(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Compare the layer with the reference."""
         free_gathered_weights(pl_module)
         found = align(self._layer.read(), self._reference, self.up_to_sign)

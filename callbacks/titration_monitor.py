@@ -32,10 +32,10 @@ from lightning_sgd.callbacks._monitoring.extra_batches import (
 )
 from lightning_sgd.callbacks._monitoring.forward_cost import seconds_per_sample
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
-from lightning_sgd.callbacks._monitoring.look_schedule import Sizes
 from lightning_sgd.callbacks._monitoring.messages import not_measured
 from lightning_sgd.callbacks._monitoring.module_state import training_devices
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
+from lightning_sgd.callbacks._monitoring.schedule import Sizes
 from lightning_sgd.functional.classification import expect_layout
 from lightning_sgd.functional.evaluation_mode import evaluating
 from lightning_sgd.functional.noise.titration import (
@@ -177,7 +177,7 @@ class TitrationMonitor(Monitor):
         remedy = "Use a strategy that replicates parameters, such as `ddp`, or `titration_curve` after training."
         refuse_sharded_model(pl_module, "TitrationMonitor", remedy)
 
-    def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
+    def measure(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Predict the classes of samples with noise, each rank for its part of them."""
         loader = _validation_loader(trainer)
         if loader is None:

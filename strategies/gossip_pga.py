@@ -49,18 +49,18 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
     .. math::
         x_i \leftarrow \sum_j w_{ij}\, x_j,
 
-    where j are its neighbours in a graph and W is doubly stochastic, and after every H-th step from the mean of all
+    where j are its neighbors in a graph and W is doubly stochastic, and after every H-th step from the mean of all
     ranks. A step then costs one message to each neighbour instead of an all-reduce, and the global averages keep ranks
     together however sparse the graph is. H = 1 is parallel SGD, no gossip Local SGD, H = ∞ gossip SGD.
 
     With ``order="overlap"`` models are mixed during the next step,
     :math:`x_i^{k+1} = \sum_j w_{ij} x_j^k - \gamma\, g_i(x_i^k)`: a rank waits for its
-    neighbours' messages only after that step. The largest stable learning rate is somewhat smaller.
+    neighbors' messages only after that step. The largest stable learning rate is somewhat smaller.
 
     With ``adaptive`` the period grows as the loss falls,
     :math:`H = \lceil (F_0/F)^{1/4} H_0 \rceil`; the loss is averaged together with the models, so that all ranks agree.
 
-    Cost per rank and step: as many messages as the graph has neighbours, each of the bytes of the parameters (32 bits
+    Cost per rank and step: as many messages as the graph has neighbors, each of the bytes of the parameters (32 bits
     or more, or 16), and every H steps an all-reduce instead; one copy of the parameters in memory, as DDP has, one for
     each neighbor, and one more with ``order="overlap"`` or ``bfloat16``. Saving between averages adds two.
 
@@ -94,7 +94,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         loss_smoothing: Decay of the moving average of each rank's loss, in [0, 1).
         order: ``adapt_then_combine`` mixes the models after the step; ``overlap`` mixes the pre-step models while
             the step runs.
-        wire_dtype: Precision of messages between neighbours: ``full``, or ``bfloat16`` to halve the traffic. With
+        wire_dtype: Precision of messages between neighbors: ``full``, or ``bfloat16`` to halve the traffic. With
             ``bfloat16``, gossip reaches consensus only to about 2⁻⁸ of the largest weight; the mean and global averages
             stay exact.
         buffers: What happens to buffers at global averages. ``auto`` averages normalization statistics, keeps
@@ -219,13 +219,18 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
 
     def describe(self) -> str:
         """Describe when models are averaged, and how they are mixed in between."""
-        start = "at first " if self.adaptive else ""
-        often = "at the end" if self.period is None else f"{start}every {self.period} steps"
-        beta = f", β = {self.mixing.beta:.3g}" if self._peers is not None else ""
-        when = " during the next step" if self.in_background else ""
-        return (
-            f"averaged {often}, else mixed over {self.topology}{when}{beta}{self._describe_drift()}"
-        )
+        if self.period is None:
+            when = "at the end"
+        elif self.adaptive:
+            when = f"at first every {self.period} steps"
+        else:
+            when = f"every {self.period} steps"
+        text = f"averaged {when}, else mixed over {self.topology}"
+        if self.in_background:
+            text += " during the next step"
+        if self._peers is not None:
+            text += f", β = {self.mixing.beta:.3g}"
+        return text + self._describe_drift()
 
     def _warn_of_long_period(self) -> None:
         """Say nothing: the limit is that of replicas that do not mix between their averages."""
@@ -239,18 +244,19 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         """Create a mixer for each optimizer."""
         super().begin()
         self._reset()
-        if (peers := self._peers) is None:
+        peers = self._peers
+        if peers is None:
             return
         assert isinstance(peers, FiniteMeans)
         for replica in self.replicas:
-            self._mixers.append(
-                Mixer(
-                    peers, self.mixing, replica, self.wire_dtype, in_background=self.in_background
-                )
+            mixer = Mixer(
+                peers, self.mixing, replica, self.wire_dtype, in_background=self.in_background
             )
+            self._mixers.append(mixer)
             self._losses.append(Smoothed(self.loss_smoothing))
             if self.adaptive:
                 self._periods.append(self._adaptive_period())
+                # The loss travels with the weights, in one more element of their type.
                 like = replica.flat.buffers or [torch.empty(0, device=self.root_device)]
                 replica.extra_tensors = [like[0].new_zeros(1)]
 
@@ -259,7 +265,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         return bool(self._mixers) and (self.in_background or self.has_gradient_state)
 
     def after_step(self, replica: OptimizerParameters) -> None:
-        """Average over all ranks if a period has ended, else mix with the neighbours."""
+        """Average over all ranks if a period has ended, else mix with the neighbors."""
         if not self._mixers:
             return
         if self.adaptive and replica.loss is not None:
@@ -320,7 +326,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
 
     def prepare_train_end(self) -> None:
         """Receive pending messages, which do not change the mean."""
-        # A rank that ended earlier would close the connections of its neighbours.
+        # A rank that ended earlier would close the connections of its neighbors.
         for mixer in self._mixers:
             mixer.receive()
         super().prepare_train_end()
@@ -374,7 +380,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
 
 
 class Mixer:
-    """Mixes a replica with those of its neighbours: by :meth:`mix`, or by :meth:`send` and later :meth:`apply`.
+    """Mixes a replica with those of its neighbors: by :meth:`mix`, or by :meth:`send` and later :meth:`apply`.
 
     Attributes:
         num_rounds: Number of rounds so far, on which a graph that changes depends.
@@ -396,7 +402,8 @@ class Mixer:
         self.num_rounds = 0
         # In the background, an evaluation may average in the replica's buffers while messages are pending.
         self._sends_copy = in_background or wire_dtype is not None
-        self._flat = self._outgoing = FlatBuffers([])
+        self._flat = FlatBuffers([])
+        self._outgoing = self._flat
         self._pending: PendingSendRecv | None = None
         self._weights: list[float] = []
         self._incoming: list[list[Tensor]] = []
@@ -414,7 +421,8 @@ class Mixer:
             self._change = new.buffers
 
     def _follow_buffers(self) -> None:
-        if (flat := self.replica.flat) is not self._flat:
+        flat = self.replica.flat
+        if flat is not self._flat:
             self._flat = flat
             self._outgoing = flat
             self._incoming = []
@@ -426,7 +434,7 @@ class Mixer:
         self.apply()
 
     def send(self) -> None:
-        """Start sending the present parameters to the neighbours of this round, and receiving theirs."""
+        """Start sending the present parameters to the neighbors of this round, and receiving theirs."""
         rank = self.exchange.rank
         number = self.num_rounds
         receive = self.mixing.receive(rank, number)
@@ -466,8 +474,9 @@ class Mixer:
             return
         self._change = []
         for own, sent, *got in buffers:
-            # Over the first message, which is free until the change has been applied.
-            change = got[0] if got and got[0].dtype == own.dtype else torch.empty_like(own)
+            # The first message is free until the change has been applied.
+            can_reuse = bool(got) and got[0].dtype == own.dtype
+            change = got[0] if can_reuse else torch.empty_like(own)
             write_change(change, sent, got, self._weights, is_finite=is_finite)
             self._change.append(change)
 

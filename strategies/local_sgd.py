@@ -195,29 +195,27 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
 
     def _automatic_period(self, saved: SavedRun | None) -> int:
         advised, longest = advised_periods(self.num_replicas)
-        period: int | None = None if saved is None else saved.choices.get("period")
-        if saved is None or period is None:
+        if saved is None or saved.choices.get("period") is None:
             return advised if self.make_outer is None else OUTER_PERIOD
+        saved_period: int = saved.choices["period"]
         # On more replicas than before, the saved period may be too long.
         has_grown = self.make_outer is None and self.num_replicas > saved.num_replicas
-        return advised if has_grown and period > longest else period
+        if has_grown and saved_period > longest:
+            return advised
+        return saved_period
 
     def _choices(self) -> dict[str, Any]:
-        return super()._choices() | {
-            "period": self.period if isinstance(self.period, int) else None
-        }
+        period = self.period if isinstance(self.period, int) else None
+        return super()._choices() | {"period": period}
 
     def describe(self) -> str:
         """Describe when models are averaged."""
         begin = describe_warm_up(self.warmup_steps)
-        if self.period is None:
-            what = (
-                "models"
-                if self.average_of == "last"
-                else f"tails from step {self._first_step_of_tail}"
-            )
-            return f"{begin}averaged once, as {what}, at the end"
-        return f"{begin}{self._describe_rounds()}{self._describe_drift()}"
+        if self.period is not None:
+            return f"{begin}{self._describe_rounds()}{self._describe_drift()}"
+        if self.average_of == "last":
+            return f"{begin}averaged once, as models, at the end"
+        return f"{begin}averaged once, as tails from step {self._first_step_of_tail}, at the end"
 
     def describe_alone(self) -> str:
         """Describe what also applies on a single rank: the outer optimizer or the tail average."""
@@ -274,14 +272,15 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
         """Average models if a period has ended, and update the tail."""
         if replica.num_steps <= self.warmup_steps:
             replica.share()
-        elif (fragment := self._due_fragment(replica)) is not None:
-            self._synchronize(replica, fragment)
+        else:
+            fragment = self._due_fragment(replica)
+            if fragment is not None:
+                self._synchronize(replica, fragment)
         self._peak_bytes.end_step(self.traffic)
         if self.average_of == "tail" and replica.num_steps > self._first_step_of_tail:
             self._tail(replica).update(replica.tensors)
 
     def _synchronize(self, replica: OptimizerParameters, fragment: int) -> None:
-        assert self.common_model is not None
         is_last = fragment == self.fragments - 1
         is_plain = self.fragments == 1 and not self._rounds.has_origin
         # With a period of one, the next optimizer must find equal weights, as under DDP.
@@ -293,13 +292,18 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
             if self.fragments == 1:
                 replica.share()
             if is_last:
-                steps = replica.num_steps
-                compression = self.compression if self._peers else None
-                num_rounds = (steps - self.warmup_steps) // (self.schedule.period(steps) or 1)
-                self.common_model.average_rest(replica, compression, num_rounds)
+                self._average_rest(replica)
         self._rounds.match_moments(replica)
         if is_last:
             self._end_period(replica)
+
+    def _average_rest(self, replica: OptimizerParameters) -> None:
+        """Average the tensors that the rounds do not carry, such as buffers."""
+        assert self.averaged_model is not None
+        compression = self.compression if self._peers else None
+        period = self.schedule.period(replica.num_steps) or 1
+        num_rounds = (replica.num_steps - self.warmup_steps) // period
+        self.averaged_model.average_rest(replica, compression, num_rounds)
 
     def model_to_average(self, replica: OptimizerParameters) -> list[Tensor] | None:
         """Return the mean of this rank's models since the tail began."""

@@ -141,6 +141,16 @@ def test_overlap_that_0_7_0_has_pickled_compensates_as_it_did(case, is_measured,
     assert old._uses_measured_factor == is_measured
 
 
+def test_attributes_that_0_7_0_has_pickled_under_other_names_keep_their_values():
+    with zipfile.ZipFile(Path(__file__).parent / "checkpoints/efd5bfb9/plugins.zip") as archive:
+        strategy = pickle.loads(archive.read("LocalSGDStrategy/used"))
+        schedule = pickle.loads(archive.read("RankMonitor/used")).schedule
+    assert strategy.averaged_model.is_closed
+    assert "common_model" not in vars(strategy)
+    assert schedule.has_cheap_measurement
+    assert schedule.full_cost > 0
+
+
 def test_a_monitor_that_0_7_0_has_migrated_and_pickled_again_works(tmp_path):
     case = "CriticalBatchSizeMonitor.recorded"
     content = (Path(__file__).parent / "checkpoints/efd5bfb9/migrated_monitor.pkl").read_bytes()

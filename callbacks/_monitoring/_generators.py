@@ -92,8 +92,9 @@ def _referents(value: Any, package: str) -> Iterable[Any]:
     if kind is FunctionType:
         return _named_by(value) if _is_users(value.__module__, package) else ()
     if issubclass(kind, type):
-        is_users = _is_users(value.__module__, package)
-        return (*vars(value).values(), *value.__bases__) if is_users else ()
+        if not _is_users(value.__module__, package):
+            return ()
+        return (*vars(value).values(), *value.__bases__)
     if issubclass(kind, COLLECTIONS):
         # By the built-in method, since that of a subclass may do anything.
         base: Any = next(x for x in kind.__mro__ if x in COLLECTIONS)

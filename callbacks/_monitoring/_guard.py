@@ -50,7 +50,8 @@ class Guard:
         self._num_calls[name] += 1
         self.position = f"{name} {self._num_calls[name]}"
         ends_step = name == "on_train_batch_end" and step != self._last_step
-        self._last_step = step if ends_step else self._last_step
+        if ends_step:
+            self._last_step = step
         self.call(self.position, hook, ends_step)
 
     def call(self, position: str, function: Callable[[], object], ends_step: bool = False) -> None:

@@ -13,13 +13,13 @@ from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._tensors.samples import has_plain_batches, loader_batch_size
 from lightning_sgd.callbacks._monitoring.extra_batches import can_draw
 from lightning_sgd.callbacks._monitoring.gradient_collector import NUM_TIMED, GradientCollector
-from lightning_sgd.callbacks._monitoring.look_schedule import LookSchedule, Sizes
 from lightning_sgd.callbacks._monitoring.messages import Trouble
 from lightning_sgd.callbacks._monitoring.recorders.recorder import (
     FinishedStep,
     NoiseEstimate,
     Recorder,
 )
+from lightning_sgd.callbacks._monitoring.schedule import MeasurementSchedule, Sizes
 from lightning_sgd.data.effective_batch import samples_per_step
 from lightning_sgd.functional.distributed.skew import num_copies
 from lightning_sgd.functional.noise.gradient_sample import GradientSample
@@ -34,7 +34,7 @@ class Client(Protocol):
     min_final_gradients: ClassVar[int]
     num_sample_copies: ClassVar[int]
     collector: GradientCollector
-    schedule: LookSchedule
+    schedule: MeasurementSchedule
     size: int
     log_layers: bool
 

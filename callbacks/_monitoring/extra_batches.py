@@ -362,12 +362,16 @@ def side_effect_free(
     """
     trainer = attached_trainer(module)
     observer = observer_of(trainer)
-    modes = observer.modes if observer else {}
-    owners = observer.preprocessors(TRAIN) + observer.preprocessors(VALIDATION) if observer else []
-    datamodule = None if loader is None else getattr(trainer, "datamodule", None)
-    code = loader, loss_fn, getattr(trainer, "datamodule", None), *getattr(trainer, "callbacks", ())
+    modes = {}
+    owners = []
+    if observer is not None:
+        modes = observer.modes
+        owners = observer.preprocessors(TRAIN) + observer.preprocessors(VALIDATION)
+    datamodule = getattr(trainer, "datamodule", None)
+    code = loader, loss_fn, datamodule, *getattr(trainer, "callbacks", ())
+    source = None if loader is None else datamodule
     with (
-        module_state_kept(module, loader, owners, datamodule),
+        module_state_kept(module, loader, owners, source),
         generators_kept(module, *code),
         Patches() as patches,
     ):

@@ -92,8 +92,9 @@ def publish_if_possible(
         with rc_context({"axes.titley": 1.0}):
             figure = draw()
         file = publish(figure, folder, trainer, stem + suffix, key, shows_samples=shows_samples)
-        said = f" {word.capitalize()}: {file}" if file else said
-    return said  # noqa: RET504  # the block before may end early
+        if file:
+            said = f" {word.capitalize()}: {file}"
+    return said  # the block before may end early
 
 
 def publish(

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Generator, Iterable, Iterator
-from contextlib import closing, nullcontext
-from functools import partial
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import AbstractContextManager, closing, nullcontext
 from itertools import islice
 from statistics import median_low
 from typing import Any, Literal, Protocol, TypeAlias
@@ -33,11 +32,11 @@ from lightning_sgd.callbacks._monitoring.extra_batches import (
     obstacle_to_extra_batches,
     side_effect_free,
 )
-from lightning_sgd.callbacks._monitoring.look_schedule import LookSchedule
 from lightning_sgd.callbacks._monitoring.messages import UNCOUNTED, Trouble
 from lightning_sgd.callbacks._monitoring.module_state import snapshot_bytes, training_devices
 from lightning_sgd.callbacks._monitoring.recorders.recorder import count_samples, obstacle_in_module
-from lightning_sgd.callbacks._monitoring.replicas import common_weights, ranks_agree
+from lightning_sgd.callbacks._monitoring.replicas import averaged_weights, ranks_agree
+from lightning_sgd.callbacks._monitoring.schedule import MeasurementSchedule
 from lightning_sgd.callbacks._monitoring.step_gradients import StepGradients, gather_interleaved
 from lightning_sgd.functional.layers import plain_name
 from lightning_sgd.functional.noise.gradient_sample import (
@@ -71,7 +70,10 @@ class KeptBatches:
     """
 
     def __init__(self) -> None:
-        self.step = self.num_seen = self.num_wanted = self._num_bytes = 0
+        self.step = 0
+        self.num_seen = 0
+        self.num_wanted = 0
+        self._num_bytes = 0
         self._batches: list[Any] = []
         self._weights: list[tuple[Tensor, Tensor]] = []
         self._last_index = -1
@@ -81,41 +83,51 @@ class KeptBatches:
 
     def add(self, trainer: Trainer, batch: Any, num: int, is_due_soon: bool) -> None:
         """Keep a batch unless there are ``num``; start again after a replay, or to have recent ones for the next."""
-        if self._last_index == (index := trainer.fit_loop.total_batch_idx):  # from another monitor
+        index = trainer.fit_loop.total_batch_idx
+        if index == self._last_index:  # another monitor has added it
             return
-        is_new = is_due_soon and not self._is_due_soon
+        has_become_due = is_due_soon and not self._is_due_soon
         self._is_due_soon = is_due_soon
-        if self._is_used or not self.num_seen or (is_new and self.num_seen >= num):
-            self._batches = []
-            self._weights = []
-            self._is_used = False
-            self.step = trainer.global_step
-            self.num_seen = 0
-            self._num_bytes = 0
-            params = [p for p in trainer.lightning_module.parameters() if p.requires_grad]
-            with nullcontext() if ranks_agree(trainer) else common_weights(trainer):
-                self._weights = [(p, p.detach().to("cpu", copy=True)) for p in params]
+        is_outdated = has_become_due and self.num_seen >= num
+        if self._is_used or self.num_seen == 0 or is_outdated:
+            self._restart(trainer)
         self._last_index = index
-        self.num_seen = self.num_seen + 1
+        self.num_seen += 1
         self.num_wanted = num
-        if self.num_seen <= num:
-            self._num_bytes += sum(x.numel() * x.itemsize for x in tensors_in(batch).values())
-            self._batches += [clone_batch(batch)] if self._num_bytes <= MAX_BYTES else []
+        if self.num_seen > num:
+            return
+        self._num_bytes += sum(x.numel() * x.itemsize for x in tensors_in(batch).values())
+        if self._num_bytes <= MAX_BYTES:
+            self._batches.append(clone_batch(batch))
+
+    def _restart(self, trainer: Trainer) -> None:
+        """Drop the batches, and keep the present weights."""
+        self._batches = []
+        self._weights = []  # frees the old copies before the new ones are made
+        self._is_used = False
+        self.step = trainer.global_step
+        self.num_seen = 0
+        self._num_bytes = 0
+        params = [p for p in trainer.lightning_module.parameters() if p.requires_grad]
+        with _equal_weights(trainer):
+            self._weights = [(p, p.detach().to("cpu", copy=True)) for p in params]
 
     def replay(self, trainer: Trainer) -> Generator[Any, None, None]:
         """Load the weights, which the caller restores, and yield equally many batches on each rank; a collective."""
-        negative, num_bytes = reduce_max(trainer, [-len(self._batches), self._num_bytes])
+        # One collective gives both: the maximum of a negative count is its minimum.
+        negative_count, num_bytes = reduce_max(trainer, [-len(self._batches), self._num_bytes])
+        fewest_batches = -negative_count
         self._is_used = True
-        self.limit = -negative if num_bytes > MAX_BYTES else math.inf
+        self.limit = fewest_batches if num_bytes > MAX_BYTES else math.inf
         for param, weight in self._weights:
             param.data.copy_(weight)
-        yield from map(clone_batch, self._batches[: -int(negative)])
+        yield from map(clone_batch, self._batches[: int(fewest_batches)])
 
 
 class _Budget(Protocol):
     """What extra passes ask of the monitor that pays for them."""
 
-    schedule: LookSchedule
+    schedule: MeasurementSchedule
 
     def num_affordable(self, trainer: Trainer, pass_seconds: float) -> int: ...
 
@@ -210,18 +222,19 @@ class GradientCollector:
         self, trainer: Trainer, pl_module: LightningModule, num_passes: int
     ) -> MessageLike:
         """Return what is collected, for the start message."""
-        num = self.coordinates(pl_module).num_coordinates
-        ranks = trainer.world_size
-        of_ranks = f" on each of {ranks} ranks" if ranks > 1 else ""
-        kind = "extra" if can_draw(trainer.train_dataloader) else "repeated training"
-        what = {
-            "extra": f"up to {num_passes} gradients of {kind} batches",
-            "microbatches": f"gradients of the {trainer.accumulate_grad_batches} micro-batches of a step{of_ranks}",
-            "ranks": f"the gradients of a step on {ranks} ranks",
-        }
-        size = f"{num} {'sketch dimensions' if self.sketch else 'coordinates'}"
-        printed = f"{kind} batches" if self.source == "extra" else what[self.source]
-        return detail(f"{what[self.source]}, {size}", printed)
+        unit = "sketch dimensions" if self.sketch else "coordinates"
+        size = f"{self.coordinates(pl_module).num_coordinates} {unit}"
+        if self.source == "extra":
+            kind = "extra" if can_draw(trainer.train_dataloader) else "repeated training"
+            batches = f"{kind} batches"
+            return detail(f"up to {num_passes} gradients of {batches}, {size}", batches)
+        if self.source == "ranks":
+            what = f"the gradients of a step on {trainer.world_size} ranks"
+        else:
+            what = f"gradients of the {trainer.accumulate_grad_batches} micro-batches of a step"
+            if trainer.world_size > 1:
+                what += f" on each of {trainer.world_size} ranks"
+        return detail(f"{what}, {size}", what)
 
     def peak_bytes(self, trainer: Trainer, pl_module: LightningModule, num_copies: int) -> int:
         """Estimate the memory per rank besides activations, if the analysis takes ``num_copies`` of the sample."""
@@ -263,15 +276,19 @@ class GradientCollector:
             is_current = budget.num_affordable(trainer, self._pass_seconds) <= self._num_drawn
         if self._last is None or not is_current:
             self._last = None  # frees it
-            # Differences between the weights of ranks would be taken for gradient noise.
-            with nullcontext() if ranks_agree(trainer) else common_weights(trainer):
-                table = self._own_gradients(trainer, pl_module, budget)
-            table = gather_interleaved(table, trainer.world_size)  # in the order of the draws
-            self._sampled_at = trainer.global_step
-            self._num_drawn = len(table)
-            step = self.kept.step if self.kept.num_seen else trainer.global_step
-            self._last = self._comparable(table, self.coordinates(pl_module), step)
+            self._last = self._collect(trainer, pl_module, budget)
         return self._last if len(self._last.rows) > 1 else None
+
+    def _collect(
+        self, trainer: Trainer, pl_module: LightningModule, budget: _Budget | None
+    ) -> GradientSample:
+        with _equal_weights(trainer):
+            table = self._own_gradients(trainer, pl_module, budget)
+        table = gather_interleaved(table, trainer.world_size)  # in the order of the draws
+        self._sampled_at = trainer.global_step
+        self._num_drawn = len(table)
+        step = self.kept.step if self.kept.num_seen else trainer.global_step
+        return self._comparable(table, self.coordinates(pl_module), step)
 
     def coordinates(self, pl_module: LightningModule) -> Columns:
         """Return what is kept of a gradient of the trained parameters."""
@@ -297,11 +314,13 @@ class GradientCollector:
 
     def finish_step(self, trainer: Trainer) -> float:
         """Make the sample of the step that has ended; return the seconds that recording took, to the first caller."""
-        found = None if self.steps is None else self.steps.finish(trainer)
+        if self.steps is None:
+            return 0.0
+        found = self.steps.finish(trainer)
         if found is None:
             return 0.0
         self._last, seconds = found
-        self.trouble = self.steps.trouble if self.steps is not None and self._last is None else None
+        self.trouble = self.steps.trouble if self._last is None else None
         return seconds
 
     # Gradients of extra batches.
@@ -314,8 +333,7 @@ class GradientCollector:
         loader: Any = trainer.train_dataloader
         is_drawn = can_draw(loader)
         size = self.batch_size or loader_batch_size(loader)
-        is_exact = is_drawn and size != 1 and draws_from_all_rows(trainer, loader)
-        declared = size if has_plain_batches(loader) else None
+        count = self._sample_counter(trainer, size)
         step = trainer.global_step
         rank = trainer.global_rank
         num_ranks = trainer.world_size
@@ -329,8 +347,7 @@ class GradientCollector:
 
         def fill(row: Tensor, batch: Any) -> float:
             begin = time.perf_counter()
-            count = partial(batch_size_of, declared=declared) if is_drawn else count_samples
-            num_samples = (is_exact and size) or count(batch, loader) or self.batch_size
+            num_samples = count(batch) or self.batch_size
             gradient = gradient_of(trainer, pl_module, batch, self.loss_fn)
             if gradient is not None:
                 row[:-1] = coordinates.of(gradient)
@@ -338,9 +355,12 @@ class GradientCollector:
             row[-1].item()  # waits for the device
             return time.perf_counter() - begin
 
-        drawn = partial(extra_batches, trainer, loader, size, len(table), generator)
-        batches = drawn() if is_drawn else self.kept.replay(trainer)
-        source = loader if is_drawn else None
+        if is_drawn:
+            batches = extra_batches(trainer, loader, size, len(table), generator)
+            source = loader
+        else:
+            batches = self.kept.replay(trainer)
+            source = None
         with side_effect_free(pl_module, self.train_mode, source, self.loss_fn), closing(batches):
             passes: Iterator[float] = map(fill, table, batches)
             seconds = list(islice(passes, NUM_TIMED))
@@ -355,6 +375,16 @@ class GradientCollector:
             self.first_calls = max(sum(seconds) - len(seconds) * median_low(seconds), 0.0)
         return table
 
+    def _sample_counter(self, trainer: Trainer, size: int | None) -> Callable[[Any], int | None]:
+        """Return a function that counts the samples of a batch, of which ``size`` were asked for."""
+        loader: Any = trainer.train_dataloader
+        if not can_draw(loader):
+            return lambda batch: count_samples(batch, loader)
+        if size and size != 1 and draws_from_all_rows(trainer, loader):
+            return lambda _: size
+        declared = size if has_plain_batches(loader) else None
+        return lambda batch: batch_size_of(batch, loader, declared=declared)
+
     def _comparable(self, table: Tensor, coordinates: Columns, step: int) -> GradientSample:
         """Keep the finite gradients of the most common batch size; note the reason if fewer than two are left."""
         rows, sizes = table[:, :-1], table[:, -1]
@@ -363,15 +393,28 @@ class GradientCollector:
         is_usable = size > 0 and self.batch_size in (None, size)
         kept = rows[(sizes == size) & is_usable]
         sample = GradientSample(kept, size, coordinates.layers, step).finite()
-        reason = "its gradients are not finite" if len(found) else "the steps return no loss"
-        if is_permanent := len(found) > 0 and not is_usable:
-            other = f"the data loader builds batches of {size}, so `batch_size` cannot be {self.batch_size}; remove it"
-            reason = UNCOUNTED if size < 0 else other
-        if len(found) and int(counts.max()) < 2:
+        if len(sample.rows) > 1:
+            self.trouble = None
+        elif len(found) == 0:
+            self.trouble = Trouble(step, "the steps return no loss")
+        elif int(counts.max()) < 2:
             reason = "no two batches have the same number of samples; raise `num_batches`"
-            is_permanent = False
-        self.trouble = None if len(sample.rows) > 1 else Trouble(step, reason, is_permanent)
+            self.trouble = Trouble(step, reason)
+        elif is_usable:
+            self.trouble = Trouble(step, "its gradients are not finite")
+        elif size < 0:
+            self.trouble = Trouble(step, UNCOUNTED, is_permanent=True)
+        else:
+            reason = f"the data loader builds batches of {size}, so `batch_size` cannot be {self.batch_size}; remove it"
+            self.trouble = Trouble(step, reason, is_permanent=True)
         return sample
+
+
+def _equal_weights(trainer: Trainer) -> AbstractContextManager[None]:
+    """Swap in the averaged model if the ranks differ, which would otherwise be taken for gradient noise."""
+    if ranks_agree(trainer):
+        return nullcontext()
+    return averaged_weights(trainer)
 
 
 def holds_whole_model(trainer: Trainer) -> bool:

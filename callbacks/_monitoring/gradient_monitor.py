@@ -20,7 +20,7 @@ from lightning_sgd._run.finding import (
     with_caveat,
     with_details,
 )
-from lightning_sgd._run.preflight import ENOUGH_LOOKS
+from lightning_sgd._run.preflight import ENOUGH_MEASUREMENTS
 from lightning_sgd._run.reporter import has_override
 from lightning_sgd._tensors.shards import refuse_sharded_model
 from lightning_sgd.callbacks._monitoring.collected import (
@@ -39,7 +39,7 @@ from lightning_sgd.callbacks._monitoring.recorders.recorder import Follower, Rec
 class GradientMonitor(Monitor):
     """Measure a sample of gradients, which monitors with the same settings share.
 
-    A subclass asks ``self.collector`` for the sample in :meth:`look`, and keeps results in ``self.history``. Extra
+    A subclass asks ``self.collector`` for the sample in :meth:`measure`, and keeps results in ``self.history``. Extra
     passes run between steps, and their number shrinks to fit the budget. Gradients of training itself are recorded in
     the first step after a measurement is due and in the last step, and describe the weights before that step.
     """
@@ -211,7 +211,7 @@ class GradientMonitor(Monitor):
 
     def _advise_more_measurements(self, finding: Finding, trainer: Trainer) -> Finding:
         num = len(self.history.times)
-        if num < ENOUGH_LOOKS and self._recorder.keeps_batches(trainer):
+        if num < ENOUGH_MEASUREMENTS and self._recorder.keeps_batches(trainer):
             # A shorter interval would not help.
             needs = f"{self.min_gradients} or more batches of a stream"
             return with_advice(finding, f"A measurement takes {needs}; train for longer.")
@@ -277,7 +277,7 @@ class GradientMonitor(Monitor):
         super().on_train_batch_end(trainer, pl_module, *args, **kwargs)
         if (step := self._recorder.finish_step(trainer)) is not None:
             # Lightning has not counted this step yet, which is right: the gradients are from before it.
-            super()._look_if_affordable(trainer, pl_module, count=step.tick, spent=step.seconds)
+            super()._measure_if_affordable(trainer, pl_module, count=step.tick, spent=step.seconds)
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
@@ -317,11 +317,11 @@ class GradientMonitor(Monitor):
     def _record_with(self, call: Callable[[Follower], None]) -> None:
         call(self._recorder)
 
-    def _look_if_affordable(  # type: ignore[override]  # passes them on
+    def _measure_if_affordable(  # type: ignore[override]  # passes them on
         self, trainer: Trainer, pl_module: LightningModule, **settings: Any
     ) -> None:
         if not self._recorder.starts_measurements:
-            super()._look_if_affordable(trainer, pl_module, **settings)
+            super()._measure_if_affordable(trainer, pl_module, **settings)
 
 
 def _describe_trouble(trouble: Trouble) -> str:

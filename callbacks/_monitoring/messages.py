@@ -10,7 +10,7 @@ from lightning.pytorch.utilities import rank_zero_info
 from rich.filesize import decimal
 
 from lightning_sgd._run.finding import Finding
-from lightning_sgd.callbacks._monitoring.look_schedule import LookSchedule
+from lightning_sgd.callbacks._monitoring.schedule import MeasurementSchedule
 
 T = TypeVar("T")
 
@@ -71,7 +71,7 @@ def idle_finding(reason: str, was_warned: bool) -> Finding:
     return not_measured(f"nothing was measured, because {reason}.")
 
 
-def describe_overhead(schedule: LookSchedule, training_seconds: float) -> str:
+def describe_overhead(schedule: MeasurementSchedule, training_seconds: float) -> str:
     """Return the sentence of the end message about the time that all measurements took."""
     measuring = schedule.spent + schedule.first_calls
     total = training_seconds + measuring

@@ -35,7 +35,7 @@ from lightning_sgd._run.length import num_training_steps
 from lightning_sgd._run.log import keep_metrics, log_metrics, logger_names
 from lightning_sgd._run.metric_keys import without_duplicates
 from lightning_sgd._run.observer import observe
-from lightning_sgd._run.preflight import ENOUGH_LOOKS
+from lightning_sgd._run.preflight import ENOUGH_MEASUREMENTS
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._run.reporter import has_override, report_findings
 from lightning_sgd._system.terminal import printable
@@ -45,9 +45,9 @@ from lightning_sgd.callbacks._monitoring import messages
 from lightning_sgd.callbacks._monitoring.divergence import has_nan_weights
 from lightning_sgd.callbacks._monitoring.figures import Logged, draw_logged, publish_if_possible
 from lightning_sgd.callbacks._monitoring.guarded_callback import GuardedCallback
-from lightning_sgd.callbacks._monitoring.look_schedule import NUM_PARTS, LookKind, LookSchedule
 from lightning_sgd.callbacks._monitoring.module_state import training_devices
-from lightning_sgd.callbacks._monitoring.replicas import common_weights
+from lightning_sgd.callbacks._monitoring.replicas import averaged_weights
+from lightning_sgd.callbacks._monitoring.schedule import CHEAP, NUM_PARTS, Kind, MeasurementSchedule
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -58,13 +58,13 @@ T = TypeVar("T")
 class Monitor(GuardedCallback):
     """Measure training at intervals, without changing it.
 
-    A subclass measures in :meth:`look`, reports in ``_describe_start`` and ``_make_findings``, and clears
+    A subclass measures in :meth:`measure`, reports in ``_describe_start`` and ``_make_findings``, and clears
     its results in :meth:`reset`. All ranks measure together: before the first step, at intervals as far as
     ``max_overhead`` allows, and always at the end. A default interval is shortened to a quarter of a short run.
 
-    An expensive measurement can shrink in two ways: through :meth:`cheap_look`, or by setting ``self.schedule.sizes``
-    and processing only ``self.size`` units in :meth:`look`. If training stops right after such a measurement,
-    :meth:`look` is called again at the same step, and should replace its result.
+    An expensive measurement can shrink in two ways: through :meth:`measure_cheaply`, or by setting
+    ``self.schedule.sizes`` and processing only ``self.size`` units in :meth:`measure`. If training stops right after
+    such a measurement, :meth:`measure` is called again at the same step, and should replace its result.
 
     ``full_every`` counts the intervals between full measurements, if there is a cheap one. Without an interval and
     without ``default_every_n_steps``, it measures after every epoch.
@@ -102,9 +102,13 @@ class Monitor(GuardedCallback):
         if self._has_default_interval:
             every_n_steps = default_every_n_steps
         self._interval = [every_n_steps, every_n_epochs]
-        self.unit = "epoch" if every_n_steps is None else "step"
-        every = every_n_epochs if every_n_steps is None else every_n_steps
-        self.schedule = LookSchedule(1 if every is None else every, max_overhead, full_every)
+        if every_n_steps is None:
+            self.unit = "epoch"
+            every = 1 if every_n_epochs is None else every_n_epochs
+        else:
+            self.unit = "step"
+            every = every_n_steps
+        self.schedule = MeasurementSchedule(every, max_overhead, full_every)
         self.size = 1  # of the measurement in progress, or else of the last one
         self._run_length = math.inf  # in optimizer steps
         self._decided_at = 0  # optimizer step
@@ -112,7 +116,7 @@ class Monitor(GuardedCallback):
         self._is_final = False
         self._num_bytes = 0.0
         self._last_count: int | None = None
-        self._last_kind: LookKind | None = None
+        self._last_kind: Kind | None = None
         self._last_keys: set[str] = set()
         self._last_values: dict[str, float] = {}
         self._seconds_before = 0.0  # training time until the clock started, less measurements since
@@ -129,11 +133,11 @@ class Monitor(GuardedCallback):
     # For subclasses.
 
     @abstractmethod
-    def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
+    def measure(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Measure, on every rank, and return the values to log by key, equal on all ranks."""
 
-    def cheap_look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
-        """Measure only what takes a fraction of the time; called where ``self.schedule.has_cheap_look``."""
+    def measure_cheaply(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
+        """Measure only what takes a fraction of the time; called where ``self.schedule.has_cheap_measurement``."""
         raise NotImplementedError  # not abstract: most monitors have none
 
     def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> MessageLike:
@@ -185,16 +189,19 @@ class Monitor(GuardedCallback):
     ) -> int:
         """Size and announce the first measurement, and return ``self.size``; later ones are left as they are.
 
-        Call it on all ranks from :meth:`look`, before most of the work: for example after timing one unit.
+        Call it on all ranks from :meth:`measure`, before most of the work: for example after timing one unit.
         ``seconds`` and ``num_bytes`` are those of a measurement of full size on this rank; unknown values are 0.
         """
         schedule = self.schedule
         if schedule.begin is not None:
             return self.size
         costs = reduce_max(trainer, [seconds, num_bytes, step_seconds])
-        schedule.look_cost, self._num_bytes, step_seconds = costs
+        schedule.full_cost, self._num_bytes, step_seconds = costs
         run_seconds = step_seconds * self._run_length if math.isfinite(self._run_length) else 0.0
-        self.size = (schedule.final_size if self._is_final else schedule.first_size)(run_seconds)
+        if self._is_final:
+            self.size = schedule.final_size(run_seconds)
+        else:
+            self.size = schedule.first_size(run_seconds)
         seconds = schedule.cost_of(self.size)
         if seconds >= messages.NOTICEABLE_SECONDS or self._num_bytes >= messages.NOTICEABLE_BYTES:
             cost = messages.describe_cost(seconds, self._num_bytes)
@@ -213,9 +220,9 @@ class Monitor(GuardedCallback):
             return True
         if not self._is_short(trainer) or step >= self._run_length:
             return False
-        return (
-            NUM_PARTS * step // self._run_length > NUM_PARTS * self._decided_at // self._run_length
-        )
+        quarter = NUM_PARTS * step // self._run_length
+        last_quarter = NUM_PARTS * self._decided_at // self._run_length
+        return quarter > last_quarter
 
     def publish(self, trainer: Trainer) -> str:
         """Save a figure or a table at the end, and return the sentence that says where; called on all ranks."""
@@ -297,12 +304,12 @@ class Monitor(GuardedCallback):
         """Measure if it is due, after the last batch of an optimizer step."""
         if self.is_due(trainer):
             # Lightning counts this batch only after this hook.
-            self._look_if_affordable(trainer, pl_module, num_uncounted=1)
+            self._measure_if_affordable(trainer, pl_module, num_uncounted=1)
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Measure if it is due."""
         if self.unit == "epoch" and self.schedule.is_due(self._count(trainer)):
-            self._look_if_affordable(trainer, pl_module)
+            self._measure_if_affordable(trainer, pl_module)
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Leave what was measured to the process that started this one, where Lightning forked."""
@@ -329,7 +336,7 @@ class Monitor(GuardedCallback):
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Measure the final model, and print the end message."""
-        self._look_if_affordable(trainer, pl_module, last=True)
+        self._measure_if_affordable(trainer, pl_module, last=True)
         self._seconds_before = self._seconds()
         self._clock_start = None
         if has_override(self, "conclude"):
@@ -340,7 +347,7 @@ class Monitor(GuardedCallback):
 
     def state_dict(self) -> dict[str, Any]:
         """Return what the next measurement depends on."""
-        return {
+        state: dict[str, Any] = {
             "last_count": self._last_count,
             "last_rung": self._last_kind,
             "measured_at": self._measured_at,
@@ -348,8 +355,10 @@ class Monitor(GuardedCallback):
             "seconds": self._seconds(),
             "schedule": self.schedule.state_dict(),
             "last_values": dict(self._last_values),
-            **({"preprocessing": sorted(self._preprocessing)} if self._preprocessing else {}),
         }
+        if self._preprocessing:
+            state["preprocessing"] = sorted(self._preprocessing)
+        return state
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         self._restored = True
@@ -365,35 +374,51 @@ class Monitor(GuardedCallback):
 
     # For messages.
 
-    def steps_between_looks(self, trainer: Trainer) -> float:
+    def steps_between_measurements(self, trainer: Trainer) -> float:
         """Return the interval in optimizer steps."""
         steps = self._interval_in_steps(trainer)
         if not self._has_default_interval:
             return steps
         length = num_training_steps(trainer)
-        return min(steps, max(length // NUM_PARTS, 1)) if math.isfinite(length) else steps
+        if not math.isfinite(length):
+            return steps
+        quarter = max(length // NUM_PARTS, 1)
+        return min(steps, quarter)
 
     def too_few(
-        self, trainer: Trainer, num_looks: int, enough: int = ENOUGH_LOOKS, at: str = ""
+        self,
+        trainer: Trainer,
+        num_measurements: int,
+        enough: int = ENOUGH_MEASUREMENTS,
+        at: str = "",
     ) -> str:
         """Return a sentence on why there were so few measurements, and what to change; empty if there were enough.
 
         ``at`` are words that follow "measurements", if only some of them count.
         """
-        if num_looks >= enough:
+        if num_measurements >= enough:
             return ""
-        steps = self._num_steps_watched(trainer)
-        looks = f"One measurement{at} is" if num_looks == 1 else f"{num_looks} measurements{at} are"
-        short = f"{looks} too few to show a trend" if num_looks else f"There was no measurement{at}"
+        if num_measurements == 0:
+            problem = f"There was no measurement{at}"
+        elif num_measurements == 1:
+            problem = f"One measurement{at} is too few to show a trend"
+        else:
+            problem = f"{num_measurements} measurements{at} are too few to show a trend"
+        num_steps = self._num_steps_watched(trainer)
+        length = "1 step" if num_steps == 1 else f"{num_steps} steps"
         reason, settings = self._why_too_few(trainer, enough)
         remedy = f"; set {settings}" if settings else ""
-        return f" {short}: the run had {steps} step{'' if steps == 1 else 's'}{reason}{remedy}."
+        return f" {problem}: the run had {length}{reason}{remedy}."
 
     def _with_too_few(
-        self, finding: Finding, trainer: Trainer, num_looks: int, enough: int = ENOUGH_LOOKS
+        self,
+        finding: Finding,
+        trainer: Trainer,
+        num_measurements: int,
+        enough: int = ENOUGH_MEASUREMENTS,
     ) -> Finding:
         """Add :meth:`too_few` to a finding, and make its remedy the action if there is no other."""
-        few = self.too_few(trainer, num_looks, enough)
+        few = self.too_few(trainer, num_measurements, enough)
         if finding.action or not few:
             return with_details(finding, few)
         reason, settings = self._why_too_few(trainer, enough)
@@ -414,17 +439,20 @@ class Monitor(GuardedCallback):
         if self.schedule.every * enough > done and not self._is_short(trainer):
             reason = f", with a measurement {self._describe_interval(trainer)}"
             settings.append(f"`every_n_steps` to {steps // enough}")
-        share = self.schedule.share_for(enough, self._seconds_before)
-        if share is not None:
-            if share > 1:
+        overhead = self.schedule.overhead_for(enough, self._seconds_before)
+        if overhead is not None:
+            if overhead > 1:
                 return f"{reason}, which took less time than {enough} measurements", ""
-            unit = 10.0 ** math.floor(math.log10(share))
-            settings.append(f"`max_overhead` to {math.ceil(share / unit) * unit:g}")
+            # Round up to one significant digit.
+            unit = 10.0 ** math.floor(math.log10(overhead))
+            rounded = math.ceil(overhead / unit) * unit
+            settings.append(f"`max_overhead` to {rounded:g}")
         return reason, " and ".join(settings)
 
     def _conclude(self, trainer: Trainer, pl_module: LightningModule) -> tuple[list[Finding], str]:
         """Save the figure or table, and return the findings and the sentence that says where it is."""
-        if not self._last_values and (obstacle := self.obstacle(trainer, pl_module)):
+        obstacle = None if self._last_values else self.obstacle(trainer, pl_module)
+        if obstacle:
             was_warned = self._warning == messages.describe_obstacle(obstacle)
             return [messages.idle_finding(obstacle, was_warned)], ""
         return self._closing_findings(trainer, pl_module), self.publish(trainer)
@@ -495,7 +523,9 @@ class Monitor(GuardedCallback):
         return publish_if_possible(trainer, draw, stem, key, word, suffix=suffix)
 
     def _num_steps_watched(self, trainer: Trainer) -> int:
-        return trainer.global_step - ((self.schedule.begin or 0) if self.unit == "step" else 0)
+        if self.unit == "step" and self.schedule.begin is not None:
+            return trainer.global_step - self.schedule.begin
+        return trainer.global_step
 
     def _describe_overhead(self) -> str:
         if not self._last_keys:
@@ -525,29 +555,37 @@ class Monitor(GuardedCallback):
         """Make the first measurement, unless there is one, and say what is measured, or warn that nothing is."""
         self._is_waiting = False
         if self._last_count is None:
-            self._look_if_affordable(trainer, pl_module)
+            self._measure_if_affordable(trainer, pl_module)
         idle_reason = self.idle_reason(trainer, pl_module)
         # Lazy modules only delay the measurements.
         self._warning = "" if any(map(is_lazy, pl_module.parameters())) else idle_reason
         is_custom = not idle_reason and self._has_custom_start()
-        sentence: MessageLike = idle_reason
-        if not idle_reason:
-            cost = messages.describe_cost(self.schedule.look_cost, self._num_bytes)
-            how = f", {self._describe_interval(trainer)}{cost and f', {cost} per full measurement'}"
-            where = f"; values go to {logger_names(trainer)}"
-            if is_custom:
-                what: MessageLike = self.describe_start(trainer, pl_module).removesuffix(".")
-            else:
-                what = self._describe_start(trainer, pl_module)
-            sentence = what + detail(how + where) + "."
+        sentence = idle_reason or self._start_sentence(trainer, pl_module, is_custom=is_custom)
         if self._warning or (self._has_spoken and not is_custom):
             sentence = detail(sentence)
         self._has_spoken = True
         self._announce_start(trainer, sentence, is_custom=is_custom)
-        if self._warning:  # leaves its keys to a later instance
-            self._own_keys = frozenset(self._last_values)
-        if self._warning and trainer.is_global_zero:
+        if not self._warning:
+            return
+        # An idle monitor leaves its keys to a later instance.
+        self._own_keys = frozenset(self._last_values)
+        if trainer.is_global_zero:
             warn_no_effect(f"{type(self).__name__} is idle: {self._warning}")
+
+    def _start_sentence(
+        self, trainer: Trainer, pl_module: LightningModule, *, is_custom: bool
+    ) -> MessageLike:
+        """Say what is measured, how often and at what cost, and where the values go."""
+        how = f", {self._describe_interval(trainer)}"
+        cost = messages.describe_cost(self.schedule.full_cost, self._num_bytes)
+        if cost:
+            how += f", {cost} per full measurement"
+        where = f"; values go to {logger_names(trainer)}"
+        if is_custom:
+            what: MessageLike = self.describe_start(trainer, pl_module).removesuffix(".")
+        else:
+            what = self._describe_start(trainer, pl_module)
+        return what + detail(how + where) + "."
 
     def _interval_in_steps(self, trainer: Trainer) -> float:
         if self.unit == "step":
@@ -574,7 +612,7 @@ class Monitor(GuardedCallback):
             return self._seconds_before
         return self._seconds_before + time.perf_counter() - self._clock_start
 
-    def _look_if_affordable(
+    def _measure_if_affordable(
         self,
         trainer: Trainer,
         pl_module: LightningModule,
@@ -588,11 +626,15 @@ class Monitor(GuardedCallback):
         ``num_uncounted`` batches have stepped that Lightning has not counted yet. The time, and ``spent`` seconds of
         preparation, are charged at ``count`` steps or epochs.
         """
-        count = self._count(trainer) if count is None else count
-        self._decided_at = step = trainer.global_step
+        if count is None:
+            count = self._count(trainer)
+        step = trainer.global_step
+        self._decided_at = step
         self._is_final = last or step >= self._run_length
         seconds, progress = self._agreed_progress(trainer)
-        choice = self.schedule.choose(count, seconds, 1.0 if self._is_final else progress)
+        if self._is_final:
+            progress = 1.0
+        choice = self.schedule.choose(count, seconds, progress)
         if choice is None or self._is_waiting:
             return
         is_repeat = step == self._measured_at
@@ -604,16 +646,9 @@ class Monitor(GuardedCallback):
 
         kind, self.size = choice
         begin = time.perf_counter() - spent
-        # The last batch's hooks still see each rank's own weights.
-        merged = self._is_final and self.measures_weights
-        meet()  # the user's model may communicate, too
-        with (
-            random_states_kept(training_devices(trainer)),
-            torch.no_grad(),
-            common_weights(trainer) if merged else nullcontext(),
-        ):
-            values = (self.look if kind == "look" else self.cheap_look)(trainer, pl_module)
-        if is_repeat and self._last_kind == "glance":
+        values = self._measure_in_isolation(trainer, pl_module, kind)
+        if is_repeat and self._last_kind == CHEAP:
+            # The cheap values of this step are in the log already.
             values = {key: value for key, value in values.items() if key not in self._last_keys}
         self._log(trainer, values, num_uncounted)
         self._charge(trainer, kind, count, time.perf_counter() - begin)
@@ -622,10 +657,26 @@ class Monitor(GuardedCallback):
         self._last_kind = kind
         self._warn_of_findings(trainer, pl_module)
 
+    def _measure_in_isolation(
+        self, trainer: Trainer, pl_module: LightningModule, kind: Kind
+    ) -> Mapping[str, float]:
+        """Measure without gradients, and restore the RNG states and this rank's weights afterwards."""
+        # The last batch's hooks still see each rank's own weights.
+        needs_average = self._is_final and self.measures_weights
+        meet()  # the user's model may communicate, too
+        with (
+            random_states_kept(training_devices(trainer)),
+            torch.no_grad(),
+            averaged_weights(trainer) if needs_average else nullcontext(),
+        ):
+            if kind == CHEAP:
+                return self.measure_cheaply(trainer, pl_module)
+            return self.measure(trainer, pl_module)
+
     def _was_partial(self) -> bool:
         """Return whether the last measurement was too small to stand as the final one."""
         sizes = self.schedule.sizes
-        return self._last_kind == "glance" or self.size < min(sizes.final, sizes.full)
+        return self._last_kind == CHEAP or self.size < min(sizes.final, sizes.full)
 
     def _log(self, trainer: Trainer, values: Mapping[str, float], num_uncounted: int) -> None:
         is_complete = self.measures_weights or trainer.global_step > 0
@@ -637,7 +688,7 @@ class Monitor(GuardedCallback):
             for key, value in values.items():
                 self._logged.setdefault(key, []).append([trainer.global_step, value])
 
-    def _charge(self, trainer: Trainer, kind: LookKind, count: int, seconds: float) -> None:
+    def _charge(self, trainer: Trainer, kind: Kind, count: int, seconds: float) -> None:
         self._seconds_before -= seconds
         is_first = self.schedule.begin is None
         first_calls = self.take_first_calls()
@@ -650,14 +701,20 @@ class Monitor(GuardedCallback):
         """Return the training time and the completed fraction of the run (0 if unknown), equal on all ranks."""
         if not self.schedule.needs_time:
             return 0.0, 0.0
-        negative, by_time = reduce_max(trainer, [-self._seconds(), _fraction_of_max_time(trainer)])
-        return -negative, max(by_time, trainer.global_step / max(self._run_length, 1))
+        # One collective gives both: the maximum of the negative times is the shortest time.
+        own = [-self._seconds(), _fraction_of_max_time(trainer)]
+        negative_seconds, progress_in_time = reduce_max(trainer, own)
+        progress_in_steps = trainer.global_step / max(self._run_length, 1)
+        return -negative_seconds, max(progress_in_time, progress_in_steps)
 
 
 def _fraction_of_max_time(trainer: Trainer) -> float:
     """Return the elapsed fraction of ``max_time``; 0 without one, or if ``min_steps`` prolongs the run beyond it."""
     for callback in trainer.callbacks:  # type: ignore[attr-defined]  # set by a connector
-        if is_instance(callback, Timer) and (left := callback.time_remaining() or 0.0) > 0:
+        if not is_instance(callback, Timer):
+            continue
+        left = callback.time_remaining()
+        if left is not None and left > 0:
             elapsed = callback.time_elapsed()
             return elapsed / (elapsed + left)
     return 0.0

@@ -186,7 +186,8 @@ def describe_spikes(norms: NormHistory) -> str:
     if not norms.spikes:
         return "had no spike"
     largest = sorted(norms.spikes, key=norms.spikes.__getitem__)[-5:]
-    steps = f"step{'s' * (len(largest) > 1)} {', '.join(map(str, sorted(largest)))}"
+    noun = "steps" if len(largest) > 1 else "step"
+    steps = f"{noun} {', '.join(map(str, sorted(largest)))}"
     count = f"{norms.num_spikes} times, most " if norms.num_spikes > len(largest) else ""
     return f"spiked {count}at {steps}, to up to {norms.spikes[largest[-1]]:.3g} times its median"
 

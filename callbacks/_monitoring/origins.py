@@ -19,7 +19,8 @@ from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._run.run import Run
 from lightning_sgd.callbacks._monitoring.module_state import module_state_kept, training_devices
 
-_NUM_PROBES = _MAX_DEPTH = 8
+_NUM_PROBES = 8
+_MAX_DEPTH = 8
 
 
 class Origins(NamedTuple):
@@ -121,7 +122,9 @@ class Samples(NamedTuple):
 def describe_classes(hard: list[int], labels: Tensor) -> str:
     """Say that some classes are hard, and which fraction of the samples they have."""
     fraction = torch.isin(labels, labels.new_tensor(hard)).sum() / (labels >= 0).sum()
-    names = ", ".join(map(str, hard[:3])) + f" and {len(hard) - 3} more" * (len(hard) > 3)
+    names = ", ".join(map(str, hard[:3]))
+    if len(hard) > 3:
+        names += f" and {len(hard) - 3} more"
     noun, verb = ("class", "is") if len(hard) == 1 else ("classes", "are")
     return f"{noun} {names} ({100 * fraction:.2g}% of the samples) {verb} hard as a whole"
 
@@ -142,13 +145,13 @@ def origins_of(dataset: Any, own: Tensor, has_time: Callable[[], bool] = lambda:
     is_in_doubt = False
     for _ in range(_MAX_DEPTH):
         with suppress(Exception):  # a property may raise, and labels are shown as numbers then
-            classes = getattr(layer, "classes", None) if classes is None else classes
+            if classes is None:
+                classes = getattr(layer, "classes", None)
         if isinstance(layer, Subset):
-            is_few = len(own) <= _NUM_PROBES  # converting a long list takes a second
-            found = [layer.indices[k] for k in indices.tolist()] if is_few else layer.indices
-            indices = torch.as_tensor(found, device="cpu").long()[... if is_few else indices]
-            indices = indices % len(layer.dataset) if isinstance(layer.dataset, Sized) else indices
-            split, layer, is_in_doubt = layer, layer.dataset, is_wrapped
+            indices = _indices_in_parent(layer, indices)
+            split = layer
+            is_in_doubt = is_wrapped  # a wrapper above the subset may have changed the order
+            layer = layer.dataset
         elif name := _field(layer, lambda x: isinstance(x, Dataset)):
             layer = getattr(layer, name)
             is_wrapped = True
@@ -156,18 +159,42 @@ def origins_of(dataset: Any, own: Tensor, has_time: Callable[[], bool] = lambda:
             break
     is_known = split is not None or not _has_subset(layer)
     if split is not None and is_in_doubt:
+        spy = _Spy(split.dataset)
         with Patches() as patches:
-            patches.replace(split, "dataset", spy := _Spy(split.dataset))
+            patches.replace(split, "dataset", spy)
             is_known = _reads(dataset, own, indices, spy, has_time)
     if not is_known:
         return Origins(torch.full_like(indices, -1), True, (), classes)
-    files: Sequence[Any] = ()
-    listing = _field(layer, _lists_files, ("samples", "files", "paths", "images", "image_paths"))
-    if listing:
-        with Patches() as patches:
-            patches.replace(layer, listing, spy := _Spy(listed := getattr(layer, listing)))
-            files = listed if _reads(dataset, own, indices, spy, has_time) else ()
+    files = _files_read(dataset, layer, own, indices, has_time)
     return Origins(indices, split is not None, files, classes)
+
+
+def _indices_in_parent(subset: Subset[Any], indices: Tensor) -> Tensor:
+    if len(indices) <= _NUM_PROBES:
+        # Converting a long list takes a second.
+        chosen = [subset.indices[k] for k in indices.tolist()]
+        found = torch.as_tensor(chosen, device="cpu").long()
+    else:
+        found = torch.as_tensor(subset.indices, device="cpu").long()[indices]
+    if isinstance(subset.dataset, Sized):
+        return found % len(subset.dataset)  # negative indices count from the end
+    return found
+
+
+def _files_read(
+    dataset: Any, innermost: Any, own: Tensor, indices: Tensor, has_time: Callable[[], bool]
+) -> Sequence[Any]:
+    """Return the files that the innermost dataset lists, if it is seen to read them at these indices."""
+    names = ("samples", "files", "paths", "images", "image_paths")
+    listing = _field(innermost, _lists_files, names)
+    if not listing:
+        return ()
+    files: Sequence[Any] = getattr(innermost, listing)
+    spy = _Spy(files)
+    with Patches() as patches:
+        patches.replace(innermost, listing, spy)
+        is_read = _reads(dataset, own, indices, spy, has_time)
+    return files if is_read else ()
 
 
 def path_in(entry: Any) -> Any:

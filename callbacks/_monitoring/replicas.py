@@ -27,16 +27,16 @@ def is_synchronous(trainer: Trainer) -> bool:
 
 
 @contextmanager
-def common_weights(trainer: Trainer) -> Iterator[None]:
+def averaged_weights(trainer: Trainer) -> Iterator[None]:
     """Swap in the model that the strategy validates and saves; all ranks must call this together."""
     with ExitStack() as stack:
-        if (common := getattr(trainer.strategy, "common_model", None)) is not None:
+        if (averaged := getattr(trainer.strategy, "averaged_model", None)) is not None:
             with collective():
-                stack.enter_context(common.swapped_in())
+                stack.enter_context(averaged.swapped_in())
         yield
 
 
 def own_weights(trainer: Trainer) -> AbstractContextManager[None]:
-    """Swap in this rank's own model, where hooks otherwise see the common one, as at the end of training."""
-    common = getattr(trainer.strategy, "common_model", None)
-    return nullcontext() if common is None else common.own()
+    """Swap in this rank's own model, where hooks otherwise see the averaged one, as at the end of training."""
+    averaged = getattr(trainer.strategy, "averaged_model", None)
+    return nullcontext() if averaged is None else averaged.own()

@@ -124,11 +124,17 @@ class StepGradients:
         sample = GradientSample(rows[sizes == size], size * num_batches, layers, hooks.step)
         is_measured = not hooks.has_moved and len(sample.rows) > 1
         sample = sample.finite()
-        is_lost = is_measured and len(sample.rows) < 2
-        self.trouble = Trouble(hooks.step, "its gradients are not finite") if is_lost else None
+        has_enough = len(sample.rows) > 1
         if size <= 0 and bool((sizes < 0).any()):
-            self.trouble = Trouble(hooks.step, f"{UNCOUNTED}, with source='extra'", True)
-        return sample if size > 0 and len(sample.rows) > 1 else None, hooks.seconds
+            reason = f"{UNCOUNTED}, with source='extra'"
+            self.trouble = Trouble(hooks.step, reason, is_permanent=True)
+        elif is_measured and not has_enough:
+            self.trouble = Trouble(hooks.step, "its gradients are not finite")
+        else:
+            self.trouble = None
+        if size > 0 and has_enough:
+            return sample, hooks.seconds
+        return None, hooks.seconds
 
     def abandon(self) -> None:
         """Remove the hooks: the step that began will not be finished."""

@@ -98,11 +98,11 @@ class StepMonitor(GradientMonitor):
         self._can_take_passes = self.collector.obstacle(trainer, pl_module) is None
         return super()._interpret_so_far(trainer, pl_module)
 
-    def steps_between_looks(self, trainer: Trainer) -> float:
+    def steps_between_measurements(self, trainer: Trainer) -> float:
         """Return the interval in optimizer steps, also to an earlier callback's startup checks."""
         if self._last_count is None:
             self._plan(trainer)
-        return super().steps_between_looks(trainer)
+        return super().steps_between_measurements(trainer)
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Observe the steps as for extra passes, in case these take over."""
@@ -184,7 +184,8 @@ class StepMonitor(GradientMonitor):
     def _pace(self, trainer: Trainer) -> None:
         """Space the next recorded steps to fit the budget; a collective."""
         followers = [each for each in self._followers() if each.num_steps]
-        if not followers or (budget := self.schedule.max_overhead) is None:
+        budget = self.schedule.max_overhead
+        if not followers or budget is None:
             return
         spent = self.recording_seconds
         allowed = budget / 2 * max(self._seconds() - spent, 1e-9)
@@ -226,7 +227,7 @@ class StepMonitor(GradientMonitor):
             self._has_spoken = True
         self._is_waiting = False
         has_stepped = not is_accumulating(trainer)
-        self._look_if_affordable(trainer, pl_module, num_uncounted=int(has_stepped))
+        self._measure_if_affordable(trainer, pl_module, num_uncounted=int(has_stepped))
         self._start(trainer, pl_module)
 
     def _start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -239,9 +240,9 @@ class StepMonitor(GradientMonitor):
 
     def _num_steps_watched(self, trainer: Trainer) -> int:
         """Count from the start of the run, where the first measurement comes later."""
-        return (
-            trainer.global_step if self._recorder.is_auto else super()._num_steps_watched(trainer)
-        )
+        if self._recorder.is_auto:
+            return trainer.global_step
+        return super()._num_steps_watched(trainer)
 
     def _describe_overhead(self) -> str:
         seconds = self.recording_seconds

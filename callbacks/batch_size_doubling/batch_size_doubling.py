@@ -187,7 +187,8 @@ class BatchSizeDoubling(Reporter, TrainerCallback):
         self._num_batches = 0  # of the step that is being made
         self._num_planned: float | None = None
         self._num_unlimited = math.inf  # `_num_loaded` without `limit_train_batches`
-        self._is_resumed = self._is_counted = False
+        self._is_resumed = False
+        self._is_counted = False
         self._reset()
         self._result_store = ResultStore()
 
@@ -236,11 +237,17 @@ class BatchSizeDoubling(Reporter, TrainerCallback):
     def first_effect(self, trainer: Trainer) -> tuple[float, str]:
         """Return the step at which the batch size first changes, and the argument that controls it."""
         self._prepare(trainer)
-        positions = [self.every] if self.plan is None else sorted(self.plan)[1:]
-        position = positions[0] if positions else 0
-        setting = "plan" if self.plan is not None else f"every_n_{self.unit}s"
-        per_position = 1 if self.unit == "step" else self._num_loaded / self._accumulated
-        return position * per_position + 1, setting
+        if self.plan is None:
+            setting = f"every_n_{self.unit}s"
+            position = self.every
+        else:
+            setting = "plan"
+            changes = sorted(self.plan)[1:]  # the first entry is the initial size
+            position = min(changes, default=0)
+        if self.unit == "step":
+            return position + 1, setting
+        steps_per_epoch = self._num_loaded / self._accumulated
+        return position * steps_per_epoch + 1, setting
 
     # Hooks of Lightning.
 
@@ -420,7 +427,8 @@ class BatchSizeDoubling(Reporter, TrainerCallback):
             length = first_length(
                 trainer.num_training_batches, self._loaded_factor, self._num_loaded
             )
-            self._num_loaded = self._num_unlimited = min(length, _batch_limit(trainer))
+            self._num_loaded = min(length, _batch_limit(trainer))
+            self._num_unlimited = self._num_loaded
             if self._num_loaded == _batch_limit(trainer):
                 length = sized_len(trainer.train_dataloader) or math.inf
                 self._num_unlimited = length * self._loaded_factor
@@ -526,16 +534,17 @@ class BatchSizeDoubling(Reporter, TrainerCallback):
 
     def _introduction(self) -> MessageLike:
         every = self.unit if self.every == 1 else f"{self.every} {self.unit}s"
-        how = f"doubled after every {every}"
         if self.plan is not None:
             how = describe_plan(self.plan, self.unit)
         elif self.when == "noise_scale":
             how = f"doubled when the noise scale exceeds it, at most once every {every}"
+        else:
+            how = f"doubled after every {every}"
         by = "by accumulating batches" if self.mode == "accumulate" else "by loading larger batches"
         lr = "learning rate as scheduled" if self.lr == "keep" else "learning rate scaled with it"
-        size = (
-            f"{self.batch_size} samples per step" if self._is_counted else "the loader's batch size"
-        )
+        size = "the loader's batch size"
+        if self._is_counted:
+            size = f"{self.batch_size} samples per step"
         return f"{size}, {how}" + detail(f", {by}") + f"; {lr}"
 
 

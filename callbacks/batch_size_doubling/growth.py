@@ -50,7 +50,8 @@ class Growth:
             num_batches: Steps of an epoch at the first batch size.
             reloaded: Returns the steps of an epoch by the multiple, where the batch size changes between epochs only.
         """
-        last_change = max(self.plan) if self.plan else self.every * (self.largest.bit_length() - 1)
+        num_doublings = self.largest.bit_length() - 1
+        last_change = max(self.plan) if self.plan else self.every * num_doublings
         step = 0
         factor = 1
         for epoch in count():
@@ -61,11 +62,13 @@ class Growth:
             else:
                 while batch < num_batches:
                     wanted = self.factor(step, epoch)
-                    factor = wanted if can_switch(batch, factor, wanted) else factor
-                    batch = batch + factor
-                    step = step + 1
+                    if can_switch(batch, factor, wanted):
+                        factor = wanted
+                    batch += factor
+                    step += 1
             yield step - first
-            if step == first or (first if self.unit == "step" else epoch) >= last_change:
+            position = first if self.unit == "step" else epoch
+            if step == first or position >= last_change:
                 return
 
 

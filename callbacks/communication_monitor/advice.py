@@ -140,7 +140,8 @@ def _faster_strategy(plan: Plan, times: StepTimes) -> Finding:
     # The range is that of blocking rounds on 4 replicas at period 4.
     is_beyond = plan.overlaps or max(run.num_nodes, plan.choice.period) > 4
     loss = f"loss {loss_range(plan.compression)} {'or higher' if is_beyond else 'in our runs'}"
-    loss = loss if run.num_nodes <= MAX_REPLICAS else "loss unknown at this scale"
+    if run.num_nodes > MAX_REPLICAS:
+        loss = "loss unknown at this scale"
     first = "remove `sync_batchnorm` and " if run.sync_batchnorm else ""
     line = plan.strategy_yaml()
     step = f"{milliseconds(plan.step)}, plus validation and checkpoints"

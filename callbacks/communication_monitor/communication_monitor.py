@@ -19,7 +19,7 @@ from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, with_advice, with_details
 from lightning_sgd._run.folders import log_folder
 from lightning_sgd._run.metric_keys import under_duplicate_keys
-from lightning_sgd._run.preflight import ENOUGH_LOOKS
+from lightning_sgd._run.preflight import ENOUGH_MEASUREMENTS
 from lightning_sgd._run.run import Run
 from lightning_sgd._system.terminal import printable
 from lightning_sgd._tensors.distributed import gather_numbers, gather_texts
@@ -169,7 +169,8 @@ class CommunicationMonitor(Monitor):
         self.distance_every_n_looks = distance_every_n_looks
         self.save_table = save_table
         self.hang_seconds = hang_seconds
-        self.schedule.has_cheap_look = self.schedule.is_cheap_look_free = True
+        self.schedule.has_cheap_measurement = True
+        self.schedule.is_cheap_free = True
         self.source: TrafficSource | None = None
         self.hosts: list[str] = []
         self._latecomers = Latecomers([])
@@ -189,7 +190,7 @@ class CommunicationMonitor(Monitor):
         self._mark = Traffic()
         self._clock = 0.0
         self._stopped_at: float | None = None  # during a measurement
-        self._steps_at_look = 0  # optimizer steps at the last look
+        self._steps_at_look = 0  # optimizer steps at the last measurement
         self._new_steps = 0  # batches with a step since then
         self._last_step = 0  # optimizer steps so far
         self._batch_sizes: list[int] = []  # of the first batches; 0 if unknown
@@ -199,7 +200,7 @@ class CommunicationMonitor(Monitor):
         return {**super().identity(), "distance_every_n_looks": self.distance_every_n_looks}
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Find the source of the counts; then look for the first time."""
+        """Find the source of the counts; then measure for the first time."""
         self.source = find_source(trainer)
         if trainer.world_size > 1 and not isinstance(self.source, CountedTraffic):
             self._waits = Waits(trainer, self._guard.attempt)
@@ -210,8 +211,8 @@ class CommunicationMonitor(Monitor):
         self._last_step = trainer.global_step
         if not self._restored:
             self._steps_at_look = trainer.global_step
-        # After an interruption between two looks, as if all optimizers stepped equally often. Lightning's own count of
-        # batches is one too low in checkpoints that are written at the end of a batch.
+        # After an interruption between two measurements, as if all optimizers stepped equally often. Lightning's own
+        # count of batches is one too low in checkpoints that are written at the end of a batch.
         missed = trainer.global_step - self._steps_at_look
         self._new_steps = math.ceil(missed / max(1, len(trainer.optimizers)))
         if len(self.ranks) != trainer.world_size:
@@ -256,13 +257,13 @@ class CommunicationMonitor(Monitor):
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, *args: Any, **kwargs: Any
     ) -> None:
-        """Count a batch that ended with a step, however many optimizers made it; look, if it is time to."""
+        """Count a batch that ended with a step, however many optimizers made it; measure, if it is time to."""
         self._new_steps += trainer.global_step > self._last_step
         self._last_step = trainer.global_step
         super().on_train_batch_end(trainer, pl_module, *args, **kwargs)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Look once more, and let go of the training."""
+        """Measure once more, and let go of the training."""
         super().on_train_end(trainer, pl_module)
         self._let_go()
 
@@ -283,11 +284,11 @@ class CommunicationMonitor(Monitor):
         if watch is not None:
             watch.end()
 
-    def cheap_look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
+    def measure_cheaply(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Gather the traffic and waiting time of all ranks."""
         return self._to_log(trainer, self._traffic_of_all(trainer))
 
-    def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
+    def measure(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Gather the traffic and waiting time of all ranks, and the consensus distance when it is due."""
         values = self._traffic_of_all(trainer)
         every = self.distance_every_n_looks
@@ -312,8 +313,8 @@ class CommunicationMonitor(Monitor):
         """Return what is counted, and by whom."""
         assert self.source is not None
         every = self.distance_every_n_looks
-        looks = "every measurement" if every == 1 else f"every {every} measurements"
-        distance = f"the distance between models at {looks}" if every else "no distance"
+        interval = "every measurement" if every == 1 else f"every {every} measurements"
+        distance = f"the distance between models at {interval}" if every else "no distance"
         if every and not holds_whole_model(trainer):
             distance = "no distance, because the model is sharded"
         waits = "" if self._waits is None else "how long each rank works and waits, "
@@ -328,7 +329,7 @@ class CommunicationMonitor(Monitor):
         """Return the step time, what to do about it, and how far apart the models were."""
         clock = self._pause_clock(trainer)
         if self._new_steps:
-            # Where the last look was not affordable: counts need no look, and cost a gather of four numbers.
+            # Where the last measurement was not affordable: counts need none, and cost a gather of four numbers.
             self._traffic_of_all(trainer)
         traffic = self._describe_traffic()
         finding = Finding(severity="info", code="step_time", summary=traffic)
@@ -382,7 +383,7 @@ class CommunicationMonitor(Monitor):
             return ""
         every = self.distance_every_n_looks
         num = -(-self.num_looks // every) if every else 0
-        if trainer.world_size > 1 and num < ENOUGH_LOOKS:
+        if trainer.world_size > 1 and num < ENOUGH_MEASUREMENTS:
             # Before the first step all models are equal.
             return self.too_few(trainer, num, at=" of the distance between models")
         return f"The consensus distance was at most {self.largest_distance:.4g}, finally {self.distance:.4g}."
@@ -425,7 +426,7 @@ class CommunicationMonitor(Monitor):
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Restore :meth:`state_dict`; what other ranks had sent since the last look is taken to be what rank 0 had."""
+        """Restore :meth:`state_dict`; since the last measurement, all ranks are taken to have sent what rank 0 had."""
         super().load_state_dict(state_dict)
         self.source = None
         self._mark = Traffic()
@@ -471,12 +472,13 @@ class CommunicationMonitor(Monitor):
             **{f"work_seconds_per_step/rank_{rank}": x / steps for rank, x in enumerate(own)},
         }
 
-    def _look_if_affordable(self, trainer: Trainer, *args: Any, **kwargs: Any) -> None:
+    def _measure_if_affordable(self, trainer: Trainer, *args: Any, **kwargs: Any) -> None:
         """Stop the clocks meanwhile: on a slow link, the monitor's own collectives would pass for work."""
         self._pause_clock(trainer)
-        self._stopped_at = begin = time.perf_counter()
+        begin = time.perf_counter()
+        self._stopped_at = begin
         try:
-            super()._look_if_affordable(trainer, *args, **kwargs)
+            super()._measure_if_affordable(trainer, *args, **kwargs)
         finally:
             self._stopped_at = None
             self._clock += time.perf_counter() - begin
@@ -501,7 +503,7 @@ class CommunicationMonitor(Monitor):
         return traffic
 
     def _pending(self) -> list[float]:
-        """Return bytes, messages, seconds blocked and seconds of this rank since the last look."""
+        """Return bytes, messages, seconds blocked and seconds of this rank since the last measurement."""
         if self.source is None:
             return self._carried
         new = self._read() - self._mark

@@ -139,7 +139,8 @@ class LossCapture:
         """Look up the samples of the batch that is about to be trained on."""
         traced = self._prepared.get(self._trainer.fit_loop.total_batch_idx)
         self._prepared.clear()
-        self._current = self._found = None
+        self._current = None
+        self._found = None
         if traced is None or traced.indices is None:
             has_keys = any(each.indices is None for each in self._loaded)
             unseen = _REPLACED if self._loaded else NO_INDICES
@@ -155,7 +156,8 @@ class LossCapture:
         """Keep the losses of the batch."""
         indices = self._indices()
         found = self._found
-        self._current = self._found = None
+        self._current = None
+        self._found = None
         if indices is None or found is None or found.scores is None:
             return
         losses = found.scores

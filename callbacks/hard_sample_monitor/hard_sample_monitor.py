@@ -108,7 +108,8 @@ class HardSampleMonitor(Monitor):
         self._table = SampleTable.empty(0)
         self._loss_history: dict[str, Any] = {}
         self._capture: LossCapture | None = None
-        self._has_trained = self._has_warned = False
+        self._has_trained = False
+        self._has_warned = False
         self._state_key = super().state_key  # once, because Lightning asks for it in every hook
 
     @property
@@ -143,7 +144,8 @@ class HardSampleMonitor(Monitor):
         self._release()
         self._capture = LossCapture(trainer, pl_module)
         self._failed_capture = None
-        self._has_trained = self._has_warned = False
+        self._has_trained = False
+        self._has_warned = False
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Check the data, and print the start message."""
@@ -210,7 +212,7 @@ class HardSampleMonitor(Monitor):
         """Return whether there has been a batch to score."""
         return self._has_trained and super().can_measure(trainer, pl_module)
 
-    def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
+    def measure(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Exchange the losses, and summarize the scores."""
         self._exchange(trainer)
         scores = self._table.scores[self._table.counts > 0]

@@ -147,8 +147,11 @@ def _cell(entry: Any) -> str:
 
 
 def _name(label: int, classes: Any = None) -> str:
-    is_named = isinstance(classes, (list, tuple)) and 0 <= label < len(classes)
-    return printable(classes[label]) if is_named else "" if label < 0 else str(label)
+    if label < 0:
+        return ""
+    if isinstance(classes, (list, tuple)) and label < len(classes):
+        return printable(classes[label])
+    return str(label)
 
 
 def _hardest(

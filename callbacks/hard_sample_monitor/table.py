@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import takewhile
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -257,14 +258,14 @@ def exchange(
     -1 reads as NaN.
     """
     device = trainer.strategy.root_device
-    own = [0 if x.contributions is None else x.contributions.shape[1] for x in visits.values()]
+    widths = [0 if x.contributions is None else x.contributions.shape[1] for x in visits.values()]
     rows = [
         [number, _CORRECTION, np.float32(x).view(np.int32), -1 if term is None else term, 0]
         for number, each in corrections.items()
         for term, x in each.items()
     ]
     size = len(rows) + sum(len(each.indices) for each in visits.values())
-    longest, width = map(int, reduce_max(trainer, [size, max(own, default=0)]))
+    longest, width = map(int, reduce_max(trainer, [size, max(widths, default=0)]))
     records = torch.full((longest, 5 + width), -1, dtype=torch.int64, device=device)
     if visits:
         indices, *columns, contributions = zip(*visits.values(), strict=True)
@@ -275,10 +276,13 @@ def exchange(
             [losses.float().view(torch.int32).long(), labels.long(), predictions], 1
         )
         records[: len(known), :5] = torch.cat([upload(known, device), measured], 1)
-        # They end for good at the first visit without them.
-        if width and (first := contributions[: [*(x == width for x in own), False].index(False)]):
-            bits = torch.cat(first).view(torch.int32)
+        # The contributions end for good at the first visit without them.
+        num_complete = len(list(takewhile(lambda each: each == width, widths)))
+        if width and num_complete:
+            bits = torch.cat(contributions[:num_complete]).view(torch.int32)
             records[: len(bits), 5:] = bits.to(device)
     if rows:
         records[size - len(rows) : size, :5] = upload(torch.from_numpy(np.array(rows)), device)
-    return gather(records, trainer.world_size).flatten(0, 1).cpu() if longest else records.cpu()
+    if not longest:
+        return records.cpu()
+    return gather(records, trainer.world_size).flatten(0, 1).cpu()

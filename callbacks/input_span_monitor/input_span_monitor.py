@@ -220,7 +220,7 @@ class InputSpanMonitor(Monitor):
             )
         return [layer for layer in layers if layer.name not in large]
 
-    def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
+    def measure(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Add up the inputs of every layer, and split its weight."""
         if not (grams := self._collect(trainer, pl_module)):
             return {}

@@ -14,6 +14,7 @@ from lightning_sgd._run.length import num_training_epochs
 from lightning_sgd._run.log import logger_names
 from lightning_sgd.callbacks._monitoring.batch_norms import batch_norms
 from lightning_sgd.sampling import PrioritySampler
+from lightning_sgd.sampling.selection import Selection
 
 
 def describe_start(
@@ -21,28 +22,37 @@ def describe_start(
 ) -> MessageLike:
     """Return the start message, given the arguments of the callback."""
     score = settings["score"]
-    selection = settings["selection"]
-    beta_end = settings["beta_end"]
-    score = score if isinstance(score, str) else score.__name__
+    score_name = score if isinstance(score, str) else score.__name__
     size = sampler.batch_size * sampler.num_replicas
+    details = f": {_describe_draws(sampler, settings)}; "
+    printed = "."
+    if sampler.num_replicas > 1:
+        details += f"{8 * size} bytes gathered per batch, "
+    if _is_biased(settings) and batch_norms(trainer.lightning_module):
+        details += "batch norm statistics are biased towards hard samples; "
+        printed = "; this biases batch norm statistics."
+    details += f"values go to {logger_names(trainer)}."
+    summary = f"{sampler.num_in_dataset} samples in batches of {size} by {score_name}"
+    return summary + detail(details, printed)
+
+
+def _describe_draws(sampler: PrioritySampler, settings: Mapping[str, Any]) -> str:
+    selection: Selection | None = settings["selection"]
     if selection is not None:
-        what = selection.describe()
-    else:
-        end = "" if beta_end is None else f", beta_end={beta_end:g}"
-        what = (
-            f"warmup_epochs={sampler.warmup_epochs}, order={settings['order']}, "
-            f"uniform_mix={settings['uniform_mix']:g}, beta={settings['beta']:g}{end}"
-        )
-    ranks = sampler.num_replicas
-    exchange = f"{8 * size} bytes gathered per batch, " if ranks > 1 else ""
-    is_biased = selection is not None or settings["beta"] < 1 or beta_end not in (None, 1)
-    norms = is_biased and bool(batch_norms(trainer.lightning_module))
-    bias = "batch norm statistics are biased towards hard samples; " if norms else ""
-    rest = f": {what}; {exchange}{bias}values go to {logger_names(trainer)}."
-    printed = "; this biases batch norm statistics." if norms else "."
-    return f"{sampler.num_in_dataset} samples in batches of {size} by {score}" + detail(
-        rest, printed
+        return selection.describe()
+    text = (
+        f"warmup_epochs={sampler.warmup_epochs}, order={settings['order']}, "
+        f"uniform_mix={settings['uniform_mix']:g}, beta={settings['beta']:g}"
     )
+    if settings["beta_end"] is not None:
+        text += f", beta_end={settings['beta_end']:g}"
+    return text
+
+
+def _is_biased(settings: Mapping[str, Any]) -> bool:
+    if settings["selection"] is not None:
+        return True
+    return bool(settings["beta"] < 1 or settings["beta_end"] not in (None, 1))
 
 
 def warn_of_run_length(trainer: Trainer, settings: Mapping[str, Any]) -> None:

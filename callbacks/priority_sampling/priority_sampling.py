@@ -238,6 +238,7 @@ class PrioritySampling(Reporter, TrainerCallback):
         if self._is_passive or self.selection is not None:
             return 0, "warmup_epochs"
         warmup = self.run.sampler.warmup_epochs if self.run else self.settings["warmup_epochs"]
+        # This rounds up. Unlike `math.ceil`, it does not raise if the loader has no length.
         per_epoch = -(-trainer.num_training_batches // trainer.accumulate_grad_batches)
         first = warmup * per_epoch + 1
         if num_training_epochs(trainer) > warmup:
@@ -258,15 +259,18 @@ class PrioritySampling(Reporter, TrainerCallback):
         self._told_at = -1
         self._choose({})
         callbacks: list[Callback] = trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
-        self._is_passive = self is not next(c for c in callbacks if isinstance(c, PrioritySampling))
+        instances = [each for each in callbacks if isinstance(each, PrioritySampling)]
+        self._is_passive = self is not instances[0]
         if self._is_passive:
             return
         refuse_unsupported(trainer, pl_module)
+        self._install_patches(trainer, pl_module)
 
+    def _install_patches(self, trainer: Trainer, pl_module: LightningModule) -> None:
         def replace(loader: object) -> object:
-            return (
-                loader if self._is_suspended(trainer) else self._loader(trainer, pl_module, loader)
-            )
+            if self._is_suspended(trainer):
+                return loader
+            return self._loader(trainer, pl_module, loader)
 
         def step(original: Any, *args: Any, **kwargs: Any) -> Any:
             if self._is_suspended(trainer):
@@ -325,8 +329,8 @@ class PrioritySampling(Reporter, TrainerCallback):
         """Look up what was drawn for this batch."""
         if self._is_passive:
             return
-        changes = self.beta_end is not None or self.selection is not None
-        progress = run_progress(trainer) if changes else 0.0
+        has_schedule = self.beta_end is not None or self.selection is not None
+        progress = run_progress(trainer) if has_schedule else 0.0
         end = self.beta if self.beta_end is None else self.beta_end
         beta = annealed(self.beta, end, progress)
         if _has_failed_loader(trainer):  # all ranks must still make the same draws
@@ -357,7 +361,8 @@ class PrioritySampling(Reporter, TrainerCallback):
             values |= self._values_of_epoch(trainer)
         if values:
             log_metrics(trainer, values, num_uncounted=1)
-        if divergence := self._running.find_divergence():
+        divergence = self._running.find_divergence()
+        if divergence is not None:
             self._store_warnings(trainer, [divergence])
         if self._running.sampler.num_not_finite and not self._warned:
             self._warned = True
@@ -369,14 +374,14 @@ class PrioritySampling(Reporter, TrainerCallback):
         """Announce the effective sample size and the hardest samples, and save the figure."""
         if self._is_passive:
             report_findings(trainer, self, [result("see the earlier instance.")])
-        else:
-            # The scores of an unfinished group stay out of the sampler, so that a later checkpoint resumes exactly.
-            self._running.exchange_scores()
-            if self._told_at != trainer.global_step:
-                # The training ended within an epoch.
-                log_metrics(trainer, self._shares(self._running.spread()))
-            figure = self._save_figure(trainer)
-            report_findings(trainer, self, self._running.make_findings(), files=figure)
+            return
+        # The scores of an unfinished group stay out of the sampler, so that a later checkpoint resumes exactly.
+        self._running.exchange_scores()
+        if self._told_at != trainer.global_step:
+            # The training ended within an epoch.
+            log_metrics(trainer, self._shares(self._running.spread()))
+        figure = self._save_figure(trainer)
+        report_findings(trainer, self, self._running.make_findings(), files=figure)
 
     def _findings_so_far(self, trainer: Trainer) -> list[Finding]:
         return self._running.make_findings()
@@ -421,20 +426,22 @@ class PrioritySampling(Reporter, TrainerCallback):
         """Return scores, prefetched draws, generators and history."""
         if self._is_passive:
             return {"is_passive": True}
-        state = dict(self._restored or {})
-        if self.run is not None:
+        if self.run is None:
+            state = dict(self._restored or {})
+        else:
             state = {**self.run.state_dict(), "choices": self._choices()}
-        return state | (
-            {"preprocessing": sorted(self._preprocessing)} if self._preprocessing else {}
-        )
+        if self._preprocessing:
+            state["preprocessing"] = sorted(self._preprocessing)
+        return state
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore the state, or keep it until the data loader is known."""
         self._restored = dict(state_dict) if "sampler" in state_dict else None
         self._preprocessing.update(state_dict.get("preprocessing", ()))
-        if self._restored:
-            self._choose(self._restored.get("choices", STORED_DEFAULTS))
-        if self.run is not None and self._restored:
+        if not self._restored:
+            return
+        self._choose(self._restored.get("choices", STORED_DEFAULTS))
+        if self.run is not None:
             self.run.load_state_dict(self._restored)
             if self.run.has_made_sampler and self.selection is None:
                 self.run.sampler.table.uniform_mix = self.settings["uniform_mix"]
@@ -448,9 +455,18 @@ class PrioritySampling(Reporter, TrainerCallback):
 
     def _everything(self) -> dict[str, Any]:
         """Return all settings that depend on each other."""
-        names = "score", "beta", "beta_end", "weight_norm", "pressure_end", "selection"
-        more = "refresh_every_n_epochs", "irreducible_losses", "draw_every_n_batches"
-        return {**self.settings, **{name: getattr(self, name) for name in (*names, *more)}}
+        return {
+            **self.settings,
+            "score": self.score,
+            "beta": self.beta,
+            "beta_end": self.beta_end,
+            "weight_norm": self.weight_norm,
+            "pressure_end": self.pressure_end,
+            "selection": self.selection,
+            "refresh_every_n_epochs": self.refresh_every_n_epochs,
+            "irreducible_losses": self.irreducible_losses,
+            "draw_every_n_batches": self.draw_every_n_batches,
+        }
 
     def _choose(self, stored: Mapping[str, float]) -> None:
         """Set the arguments that were omitted, to the choices of a checkpoint if there are any."""
@@ -483,8 +499,10 @@ class PrioritySampling(Reporter, TrainerCallback):
         expect_equal_sizes(trainer, run.sampler.num_in_dataset)
         before = run.fingerprint
         run.fingerprint = fingerprint_of(trainer.train_dataloader, trainer.strategy.root_device)
+        by_rank = gather_numbers(trainer, [float(differ(before, run.fingerprint))])
         # Rank 0 decides, because checkpoints hold its fingerprint and all ranks must keep equal scores.
-        if not gather_numbers(trainer, [float(differ(before, run.fingerprint))])[0][0]:
+        (has_changed,) = by_rank[0]
+        if not has_changed:
             return
         if self.irreducible_losses is not None:
             rank_zero_warn(
@@ -569,7 +587,10 @@ class PrioritySampling(Reporter, TrainerCallback):
         every = self.refresh_every_n_epochs
         if self.pressure_end is not None:
             epochs = num_training_epochs(trainer)
-            progress = epoch / max(1, math.ceil(epochs) - 1) if math.isfinite(epochs) else 0.0
+            progress = 0.0
+            if math.isfinite(epochs):
+                last_epoch = math.ceil(epochs) - 1
+                progress = epoch / max(1, last_epoch)
             start: float = self.settings["pressure"]
             pressure = annealed(start, self.pressure_end, progress, geometric=True)
             self._running.sampler.table.pressure = pressure

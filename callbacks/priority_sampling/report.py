@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -17,7 +18,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 LEVELS = (0.01, 0.05, 0.25, 0.5, 0.75, 0.95, 0.99)
-NUM_LOOKED_AT = 100_000
+MAX_SORTED = 100_000
 """Of larger data sets this many evenly spaced samples are sorted."""
 STEM = "priority_sampling"
 
@@ -31,8 +32,7 @@ class PriorityHistory:
 
     def append(self, step: int, probabilities: Tensor) -> None:
         """Append the quantiles after ``step`` optimizer steps."""
-        stride = -(-len(probabilities) // NUM_LOOKED_AT)
-        relative = probabilities[::stride] * len(probabilities)
+        relative = _evenly_spaced(probabilities) * len(probabilities)
         levels = torch.tensor(LEVELS, dtype=relative.dtype)
         self.steps.append(step)
         self.quantiles.append(relative.quantile(levels).tolist())
@@ -73,20 +73,31 @@ def with_hardest(
     finding: Finding, trainer: Trainer, scores: Tensor, classes: Tensor, by_token: bool
 ) -> Finding:
     """Add the three classes and ten samples with the largest scores, and the advice to check them."""
-    if not by_token and (rows := hardest_classes(scores, classes, 3)):
-        named = ", ".join(f"{number} ({score:.2g})" for number, score in rows)
-        finding = with_details(finding, f"Hardest classes: {named}.")
-    if not (rows := hardest_samples(scores, 10)):
+    if by_token:
+        title = "Hardest samples by loss per token"
+        digits = 3
+    else:
+        title = "Hardest samples"
+        digits = 2
+        finding = _with_hardest_classes(finding, scores, classes)
+    rows = hardest_samples(scores, 10)
+    if not rows:
         return finding
     samples = Samples.locate(trainer, [index for index, _ in rows])
-    digits = 3 if by_token else 2
     named = samples.describe(len(rows), [f" ({score:.{digits}g})" for _, score in rows])
-    title = "Hardest samples by loss per token" if by_token else "Hardest samples"
     finding = with_details(finding, f"{title}: {named}.", samples.describe_in_subset(len(rows)))
     advice = f"Check the hardest samples for wrong labels, first at indices {samples.describe(3)}."
     return replace(
         finding, action=finding.action or advice, values={**finding.values, **samples.values}
     )
+
+
+def _with_hardest_classes(finding: Finding, scores: Tensor, classes: Tensor) -> Finding:
+    rows = hardest_classes(scores, classes, 3)
+    if not rows:
+        return finding
+    named = ", ".join(f"{number} ({score:.2g})" for number, score in rows)
+    return with_details(finding, f"Hardest classes: {named}.")
 
 
 def hardest_samples(scores: Tensor, num: int) -> list[tuple[int, float]]:
@@ -105,10 +116,16 @@ def hardest_classes(scores: Tensor, classes: Tensor, num: int) -> list[tuple[int
     found = scores[known].double()
     counts = torch.bincount(labels)
     means = torch.bincount(labels, found) / counts.clamp(min=1)
-    top = means.where(counts > 0, -1.0).topk(min(num, int((counts > 0).sum())))
+    is_present = counts > 0
+    num_present = int(is_present.sum())
+    top = means.where(is_present, -1.0).topk(min(num, num_present))
     return list(zip(top.indices.tolist(), top.values.tolist(), strict=True))
 
 
 def _descending(probabilities: Tensor) -> Tensor:
-    stride = -(-len(probabilities) // NUM_LOOKED_AT)
-    return probabilities[::stride].sort(descending=True).values
+    return _evenly_spaced(probabilities).sort(descending=True).values
+
+
+def _evenly_spaced(probabilities: Tensor) -> Tensor:
+    stride = math.ceil(len(probabilities) / MAX_SORTED)
+    return probabilities[::stride]

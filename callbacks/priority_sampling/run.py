@@ -80,7 +80,8 @@ class PriorityRun:
         self.irreducible = irreducible
         if selection is not None:
             selection.prepare(sampler.batch_size)
-        if obstacle := capture_obstacle():
+        obstacle = capture_obstacle()
+        if obstacle:
             raise RuntimeError(f"PrioritySampling cannot weight the loss, because {obstacle}.")
         self.listener = LossListener(module, score)
         self.transfer = BatchTransfer("PrioritySampling")
@@ -101,9 +102,14 @@ class PriorityRun:
         self.classes = np.full(sampler.num_in_dataset, -1, dtype=np.int32)
         self.token_losses: Tensor | None = None
         """Latest loss per token of each sample, for the closing message; ``None`` unless samples are sequences."""
-        self.num_batches = self.num_by_priority = self.num_rows = self.num_trained = 0
+        self.num_batches = 0
+        self.num_by_priority = 0
+        self.num_rows = 0
+        self.num_trained = 0
         self._generator = torch.Generator().manual_seed(seed)
-        self._has_diverged = self._warned_of_labels = self._warned_of_loss = False
+        self._has_diverged = False
+        self._warned_of_labels = False
+        self._warned_of_loss = False
         self._has_varying_labels = False
         self._draw: Draw | None = None
         self._rows = BatchRows(0)
@@ -190,8 +196,10 @@ class PriorityRun:
         """Run the training step on a batch whose rows are not known to be the samples that were drawn."""
         self.leave_out()
         size = self.sampler.batch_size
-        if self.selection is not None and (num_rows := num_samples(batch) or 0) > size:
-            batch = take_candidates(batch, torch.arange(size), num_rows, self.is_ragged)
+        if self.selection is not None:
+            num_rows = num_samples(batch) or 0
+            if num_rows > size:
+                batch = take_candidates(batch, torch.arange(size), num_rows, self.is_ragged)
         return original(batch, *others)
 
     def leave_out(self) -> None:
@@ -217,9 +225,9 @@ class PriorityRun:
             self._scores = self._gradients.added_to(self._scores)
         # One for each sample that was drawn, so that all ranks send as many, whatever rows a `collate_fn` dropped.
         scores = rows.of_samples(self._scores, UNKNOWN)
-        losses = (
-            None if self._token_losses is None else rows.of_samples(self._token_losses, UNKNOWN)
-        )
+        losses = None
+        if self._token_losses is not None:
+            losses = rows.of_samples(self._token_losses, UNKNOWN)
         batch = ScoredBatch(draw, rows, self._labels_are_comparable, scores, losses, self._labels)
         self.unexchanged.append(batch)
         ends_group = ends_epoch or not self.sampler.is_within_group
@@ -234,7 +242,8 @@ class PriorityRun:
             self._restore_unit()
         self._draw = None
         self.num_batches += 1
-        self.num_by_priority += not draw.is_uniform
+        if not draw.is_uniform:
+            self.num_by_priority += 1
         return values
 
     def exchange_scores(self) -> None:
@@ -283,18 +292,25 @@ class PriorityRun:
         ahead = self._weights_ahead
         is_constant = self._weighting == (beta, norm)
         self._weighting = (beta, norm)
-        if not (is_constant and ahead and ahead[0][0] is draw):
-            draws = [draw, *sampler.pending] if is_constant and sampler.is_within_group else [draw]
+        next_draw = ahead[0][0] if ahead else None
+        if not is_constant or next_draw is not draw:
+            draws = [draw]
+            if is_constant and sampler.is_within_group:
+                draws.extend(sampler.pending)
             ahead.clear()
             ahead.extend((each, each.weights(sampler.num_in_dataset, beta, norm)) for each in draws)
-        return ahead.popleft()[1]
+        _, weights = ahead.popleft()
+        return weights
 
     def _read(self, scores: Tensor, losses: Tensor | None) -> tuple[Tensor, Tensor | None]:
         """Copy scores, losses per token and the batch's labels to the CPU in one transfer."""
         given = [scores, losses, self._labels]
         copies = iter(to_host([each for each in given if each is not None]))
         scores = next(copies)
-        losses, self._labels = (None if each is None else next(copies) for each in given[1:])
+        if losses is not None:
+            losses = next(copies)
+        if self._labels is not None:
+            self._labels = next(copies)
         return scores, losses
 
     def _keep_token_losses(self, indices: Tensor, losses: Tensor) -> None:
@@ -310,10 +326,10 @@ class PriorityRun:
 
         def listen() -> StepScores:
             with torch.set_grad_enabled(self._needs_graph):
-                copy = clone_batch(
-                    batch
-                )  # a step that runs once more may have taken its batch apart
-                return self.listener.run(step, copy, rows, is_trial=True)[0]
+                # A step that runs once more may have taken its batch apart.
+                copy = clone_batch(batch)
+                scores, _ = self.listener.run(step, copy, rows, is_trial=True)
+                return scores
 
         try:
             found = listen()
@@ -358,11 +374,13 @@ class PriorityRun:
     def make_findings(self) -> list[Finding]:
         """Report how concentrated sampling was, and which samples and classes are hardest."""
         finding = self._judge_draws()
-        if divergence := self.find_divergence():
+        divergence = self.find_divergence()
+        if divergence is not None:
             return [with_details(divergence, capitalized(finding.summary))]
-        if names := self._unweighted_norms:
-            others = f" and {len(names) - 1} more" if len(names) > 1 else ""
-            caveat = f"The batch statistics of `{names[0]}`{others} describe the drawn samples, not the data set."
+        if self._unweighted_norms:
+            first, *others = self._unweighted_norms
+            more = f" and {len(others)} more" if others else ""
+            caveat = f"The batch statistics of `{first}`{more} describe the drawn samples, not the data set."
             finding = with_caveat(finding, caveat)
         table = self.sampler.table
         classes = torch.from_numpy(self.classes)
@@ -373,7 +391,8 @@ class PriorityRun:
         finding = with_hardest(finding, self.module.trainer, scores, classes, by_token)
         if self._has_varying_labels and not self._warned_of_labels:
             finding = assuming_random_labels(finding)
-        if not (hard := hard_classes(scores, classes)):
+        hard = hard_classes(scores, classes)
+        if not hard:
             return [finding]
         summary = f"{describe_classes(hard, classes)}."
         hard_class = Finding(
@@ -421,18 +440,22 @@ class PriorityRun:
         """Return scores, prefetched draws, generators and history."""
         if self.sampler.num_replicas == 1:  # a collective is left to `on_save_checkpoint`
             self.exchange_scores()
-        unapplied = [[draw.state_dict(), scores.clone()] for draw, scores in self._unapplied]
-        return {
+        state: dict[str, Any] = {
             "sampler": self.sampler.state_dict(),
             "selection": None if self.selection is None else self.selection.state_dict(),
             "generator": self._generator.get_state(),
             "counts": [self.num_batches, self.num_by_priority, self.num_rows, self.num_trained],
             "history": self.history.state_dict(),
             "fingerprint": dict(self.fingerprint),
-            **({} if self.token_losses is None else {"token_losses": self.token_losses.clone()}),
-            **({"unapplied": unapplied} if unapplied else {}),
-            "loss_history": deepcopy(self.listener.checks.history),
         }
+        if self.token_losses is not None:
+            state["token_losses"] = self.token_losses.clone()
+        if self._unapplied:
+            state["unapplied"] = [
+                [draw.state_dict(), scores.clone()] for draw, scores in self._unapplied
+            ]
+        state["loss_history"] = deepcopy(self.listener.checks.history)
+        return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the state."""
@@ -460,39 +483,46 @@ class PriorityRun:
     ) -> Any:
         """Measure the scores of all rows, and train on some."""
         assert self.selection is not None
-        assert self._draw is not None
         check_selectable(batch, num_rows)
         part = batch
-        num = num_rows
+        num_trained = num_rows
         weights = self._own_weights()
-        looked_at = None
+        scores = None
         if self._selects:
-            precision = self.module.trainer.precision_plugin
-            with side_effect_free_eval(self.module), precision.train_step_context():
-                looked_at = self.measured(trial, batch, self._rows)
-            scores, losses = self._read(looked_at, self._token_losses)
-            if self.sampler.num_replicas == 1:  # a collective needs them on the device
-                looked_at = scores
-                self._token_losses = losses
-            scores = finite(self._reduced(scores, self._of_rows(self._draw.indices)))
-            rows, weights = self.selection.choose(scores, self._of_rows(self._numbers))
+            scores, priorities = self._score_candidates(trial, batch)
+            rows, weights = self.selection.choose(priorities, self._of_rows(self._numbers))
             part = take_candidates(batch, rows, num_rows, self.is_ragged)
-            num = len(rows)
-        elif num_rows > self.sampler.batch_size:  # candidates, but it was switched off meanwhile
-            num = self.sampler.batch_size
-            part = take_candidates(batch, torch.arange(num), num_rows, self.is_ragged)
+            num_trained = len(rows)
+        elif num_rows > self.sampler.batch_size:
+            # Candidates were loaded, but the selection has been switched off since.
+            num_trained = self.sampler.batch_size
+            part = take_candidates(batch, torch.arange(num_trained), num_rows, self.is_ragged)
             weights = None
-        of_part = self._rows if part is batch else BatchRows(num)
-        scored, output = self.listener.run(step, part, of_part, weights)
-        found = self._scores_or_raise(scored, num)
-        if looked_at is None:
-            looked_at = torch.full((num_rows,), UNKNOWN, device=found.device)
-            looked_at[:num] = found
-            self._gradients = scored.gradients
-        self._scores = looked_at
+        rows_of_part = self._rows if part is batch else BatchRows(num_trained)
+        found, output = self.listener.run(step, part, rows_of_part, weights)
+        scores_of_part = self._scores_or_raise(found, num_trained)
+        if scores is None:
+            # Without a selection, the rows that were trained on are the first ones.
+            scores = torch.full((num_rows,), UNKNOWN, device=scores_of_part.device)
+            scores[:num_trained] = scores_of_part
+            self._gradients = found.gradients
+        self._scores = scores
         self.num_rows += num_rows
-        self.num_trained += num
+        self.num_trained += num_trained
         return output
+
+    def _score_candidates(self, trial: Callable[[Any], Any], batch: Any) -> tuple[Tensor, Tensor]:
+        """Measure all rows, and return the scores to keep and the finite priorities to select by."""
+        assert self._draw is not None
+        precision = self.module.trainer.precision_plugin
+        with side_effect_free_eval(self.module), precision.train_step_context():
+            on_device = self.measured(trial, batch, self._rows)
+        on_host, losses = self._read(on_device, self._token_losses)
+        priorities = finite(self._reduced(on_host, self._of_rows(self._draw.indices)))
+        if self.sampler.num_replicas > 1:
+            return on_device, priorities  # a collective needs the scores there
+        self._token_losses = losses
+        return on_host, priorities
 
     def _scores_or_raise(self, found: StepScores, num_rows: int) -> Tensor:
         """Return the scores that are known before the backward pass."""
@@ -509,7 +539,8 @@ class PriorityRun:
             if not is_tolerated:
                 raise RuntimeError(self._rejection(found.problem, num_rows))
         self._note_corrections(found)
-        found.report(Problem.COUNT if found.is_own_mean else None)
+        if found.is_own_mean:
+            found.report(Problem.COUNT)
         is_passing = found.was_missed and found.problem is Problem.UNSCORED
         if found.problem and not (self._warned_of_loss or is_passing):
             self._warned_of_loss = True
@@ -517,18 +548,20 @@ class PriorityRun:
                 f"PrioritySampling cannot weight and score the loss exactly, because a term "
                 f"{found.problem.explanation}. Until then, the gradient may be biased towards hard samples."
             )
-        if num_rows == len(
-            self._rows
-        ):  # the first pass sees the whole batch; a later one may see a selection
-            if self._token_losses is None:
-                self._token_losses = found.token_losses
-            if self._labels is None and found.classified is not None:
-                self._labels = found.classified[0]
-                # MixUp's second loss and a selection see the labels in another order by design.
-                self._labels_are_comparable = found.num_terms == 1 and self.selection is None
+        # The first pass sees the whole batch; a later one may see a selection.
+        if num_rows == len(self._rows):
+            self._keep_losses_and_labels(found)
         if found.scores is None:
             return torch.full((num_rows,), UNKNOWN, device=self.module.device)
         return found.scores
+
+    def _keep_losses_and_labels(self, found: StepScores) -> None:
+        if self._token_losses is None:
+            self._token_losses = found.token_losses
+        if self._labels is None and found.classified is not None:
+            self._labels = found.classified[0]
+            # MixUp's second loss and a selection see the labels in another order by design.
+            self._labels_are_comparable = found.num_terms == 1 and self.selection is None
 
     def _note_corrections(self, found: StepScores) -> None:
         """Give new scores the unit of the earlier ones, until all ranks rescale the table after the epoch."""
@@ -547,7 +580,8 @@ class PriorityRun:
     def _restore_unit(self) -> None:
         """Rescale the table if all ranks have found the same correction. Called on all ranks."""
         history = self.listener.checks.history
-        units = [own := [history.get("unit", 1.0)]]
+        own = [history.get("unit", 1.0)]
+        units = [own]
         if self.sampler.num_replicas > 1:
             units = gather_numbers(self.module.trainer, own)
         if "unit" in history and all(each == units[0] for each in units):

@@ -108,9 +108,10 @@ def warn_of_settings(given: Mapping[str, Any], stated: Mapping[str, float]) -> N
     elif mix == 1 or (given["alpha"] == 0 and given["order"] == "proportional"):
         warn_no_effect("Priorities have no effect with `uniform_mix` 1 or `alpha` 0.")
     elif beta == 1 and mix < _SAFE_MIX:
+        largest_weight = 1 / mix if mix else math.inf
         warn_outside_intended_use(
             f"With beta=1 and uniform_mix={mix:g} a sample that is drawn rarely takes steps up to "
-            f"{1 / mix if mix else math.inf:g} times as large, which may diverge. Set uniform_mix to 0.5."
+            f"{largest_weight:g} times as large, which may diverge. Set uniform_mix to 0.5."
         )
 
 

@@ -140,7 +140,7 @@ class BoundTracker:
                 earlier = self.transfers.get((number, place), Transfer())
                 self.transfers[number, place] = step.after(earlier)
 
-    def look(self, weight_norms: Sequence[float]) -> None:
+    def measure(self, weight_norms: Sequence[float]) -> None:
         """Close the open window of every matrix, given the current Frobenius norms, and update the tails."""
         for index, norm in enumerate(weight_norms):
             self._close(index)

@@ -108,13 +108,16 @@ def describe_extremes(latest: Mapping[str, Features], step: int, end: int) -> st
     layers = {name: x for name, x in latest.items() if x.origin != Origin.DATA} or latest
     parts = []
     for key, (extreme, text) in EXTREMES.items():
-        known = [(value, name) for name, x in layers.items() if (value := getattr(x, key)) >= 0]
+        values = [(getattr(x, key), name) for name, x in layers.items()]
+        known = [(value, name) for value, name in values if value >= 0]
         if known:
             value, name = extreme(known)
             limit = f" of {layers[name].max_rank:.0f}" if key == "feature_rank" else ""
             parts.append(f"{text.format(value)}{limit} ({name})")
+    if not parts:
+        return ""
     when = f" at step {step}" if step < end else ""
-    return f"Features{when}: {', '.join(parts)}." if parts else ""
+    return f"Features{when}: {', '.join(parts)}."
 
 
 def _dead_units(layer: str, step: int, num_layers: int) -> Finding:

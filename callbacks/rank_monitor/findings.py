@@ -41,17 +41,21 @@ def find_dead_matrices(history: RankHistory, names: Sequence[str]) -> Finding | 
     """Return the matrices that have vanished, if there are any."""
     table = history.tables[-1]
     is_dead = ~history.alive(table) & _has_finite_norm(history, table)
-    if not (dead := list(compress(names, is_dead.tolist()))):
+    dead = list(compress(names, is_dead.tolist()))
+    if not dead:
         return None
     step = history.times[-1]
-    is_early = step < MIN_STEPS and not history.first_norms()[is_dead].any()
-    verdict = "are still zero" if is_early else "have vanished"
+    values = {"layers": dead, "step": step}
+    began_at_zero = not history.first_norms()[is_dead].any()
+    if step < MIN_STEPS and began_at_zero:
+        summary = f"weight matrices are still zero: {name_first(dead)}."
+        return Finding(severity="info", code="dead_matrices", summary=summary, values=values)
     return Finding(
-        severity="info" if is_early else "warning",
+        severity="warning",
         code="dead_matrices",
-        summary=f"weight matrices {verdict}: {name_first(dead)}.",
-        action=None if is_early else "Check weight decay and learning rate.",
-        values={"layers": dead, "step": step},
+        summary=f"weight matrices have vanished: {name_first(dead)}.",
+        action="Check weight decay and learning rate.",
+        values=values,
     )
 
 

@@ -60,7 +60,8 @@ def draw_heat_map(
     height = 1.6 + ROW_HEIGHT * min(max(2, len(names)), MAX_LABELS)
     width = 6.5 + CHARACTER_WIDTH * max(map(len, labels)) + PANEL_WIDTH * len(others)
     figure = Figure(figsize=(width, height), layout="constrained")
-    panels = Panel("Weights" * bool(others), "fraction of max. rank", times, shares), *others
+    heading = "Weights" if others else ""
+    panels = Panel(heading, "fraction of max. rank", times, shares), *others
     widths = [2] + [1] * len(others)
     (all_axes,) = figure.subplots(1, len(panels), squeeze=False, width_ratios=widths)
     rows = [index - 0.5 for index in range(len(names) + 1)]
@@ -68,9 +69,8 @@ def draw_heat_map(
         # Each step shows the nearest measurement, so that the axis ends at the last one.
         middles = [(before + after) / 2 for before, after in pairwise(steps)]
         edges = [steps[0], *middles, steps[-1]] if middles else [steps[0] - 0.5, steps[0] + 0.5]
-        image = axes.pcolormesh(
-            edges, rows, values.T.numpy(), cmap="cividis" + "_r" * (dark > bright)
-        )
+        colormap = "cividis_r" if dark > bright else "cividis"
+        image = axes.pcolormesh(edges, rows, values.T.numpy(), cmap=colormap)
         image.set_clim(sorted((dark, bright)))
         image.set_rasterized(shares.numel() * len(panels) > MAX_VECTOR_CELLS)
         axes.xaxis.set_major_locator(

@@ -49,7 +49,8 @@ def find_fall(times: Sequence[int], values: Tensor) -> Fall:
     """
     first, last = float(values[0]), float(values[-1])
     before = ((values - last).abs() > abs(first - last) / 2).nonzero()
-    return Fall(first, last, times[int(before[-1]) + 1 if len(before) else 0])
+    index = int(before[-1]) + 1 if len(before) else 0
+    return Fall(first, last, times[index])
 
 
 def mean_over_alive(values: Tensor, alive: Tensor) -> Tensor:
@@ -113,7 +114,7 @@ def describe_mean(series: Series) -> str:
     quantity, times, values, alive = series
     means = mean_over_alive(values, alive)
     known = alive.any(dim=-1).nonzero()[:, 0].tolist()  # at the start all layers may be zero
-    begin, end = (int(alive[look].sum()) for look in (known[0], -1))
+    begin, end = (int(alive[index].sum()) for index in (known[0], -1))
     steps = f"in {times[-1] - times[known[0]]} steps"
     first, last = float(means[known[0]]), float(means[-1])
     noun = "matrix" if begin == 1 else "matrices"
@@ -214,10 +215,12 @@ class RankHistory:
 
     def _series(self, key: str) -> Series:
         row = self.keys.index(key)
-        looks = [look for look, full in enumerate(self.full) if full or key in self.cheap]
-        values = torch.stack([self.tables[look][row] for look in looks])
-        alive = self.alive(torch.stack([self.tables[look] for look in looks]))
-        return Series(key.replace("_", " "), [self.times[look] for look in looks], values, alive)
+        measurements = [index for index, full in enumerate(self.full) if full or key in self.cheap]
+        values = torch.stack([self.tables[index][row] for index in measurements])
+        alive = self.alive(torch.stack([self.tables[index] for index in measurements]))
+        return Series(
+            key.replace("_", " "), [self.times[index] for index in measurements], values, alive
+        )
 
     def describe(self, names: Sequence[str], end: int) -> str:
         """Describe the headline in one line; ``end`` is the step at which training ended."""

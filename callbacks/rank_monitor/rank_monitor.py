@@ -25,12 +25,12 @@ from lightning_sgd._inputs.validation import (
 from lightning_sgd._lightning.loops import is_accumulating
 from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, with_caveat, with_details
-from lightning_sgd._run.preflight import ENOUGH_LOOKS
+from lightning_sgd._run.preflight import ENOUGH_MEASUREMENTS
 from lightning_sgd._tensors.distributed import reduce_sum
 from lightning_sgd._tensors.shards import free_gathered_weights, is_sharded, refuse_flattened_model
-from lightning_sgd.callbacks._monitoring.look_schedule import PLANNED, Sizes
 from lightning_sgd.callbacks._monitoring.messages import describe_overhead
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
+from lightning_sgd.callbacks._monitoring.schedule import PLANNED, Sizes
 from lightning_sgd.callbacks.rank_monitor.adapters import AdapterRank, judge_adapters
 from lightning_sgd.callbacks.rank_monitor.bound import BoundTracker
 from lightning_sgd.callbacks.rank_monitor.feature_findings import (
@@ -223,7 +223,7 @@ class RankMonitor(Monitor):
         self.spectra = SpectralMeasures(measures=wanted, tol=tol, tol_norm=tol_norm, method=method)
         cheap = tuple(measure for measure in wanted if measure in CHEAPEST)
         self.norms = SpectralMeasures(measures=cheap, method="cheap")
-        self.schedule.has_cheap_look = cheap != wanted
+        self.schedule.has_cheap_measurement = cheap != wanted
         if not log_bound:  # the bound needs the current norm of every matrix
             self.schedule.sizes = SIZES
         self.include = include
@@ -256,16 +256,18 @@ class RankMonitor(Monitor):
 
     def identity(self) -> dict[str, Any]:
         """Return the measures, the selection of matrices, and the interval."""
-        return {
+        identity: dict[str, Any] = {
             "keys": list(self.spectra.keys),
             "include": self.include,
             "exclude": self.exclude,
             "min_side": self.min_side,
             "every": self.schedule.every,
             "unit": self.unit,
-            # Only if set: existing checkpoints have keys without it.
-            **({"include_frozen": True} if self.include_frozen else {}),
         }
+        # Only if set: existing checkpoints have keys without it.
+        if self.include_frozen:
+            identity["include_frozen"] = True
+        return identity
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Find the weight matrices."""
@@ -276,17 +278,27 @@ class RankMonitor(Monitor):
         self.matrices = self._wanted()
         self._feature_monitor.tracker.observer.failure = None
         self._feature_monitor.tracker.track(self.matrices)  # for the sanity check
-        patterns = {"include": self.include, "exclude": self.exclude}
-        given = "".join(f", `{k}`={v!r}" for k, v in patterns.items() if v is not None)
-        with self.inferring(given or None, None if self.min_side == MIN_SIDE else self.min_side):
-            if not self.matrices:
-                raise deliberate(
-                    ValueError(
-                        "Expected RankMonitor to find a weight matrix with at least `min_side` rows and columns "
-                        f"(`min_side`={self.min_side}{given}), got none in {type(pl_module).__name__}. "
-                        f"Lower `min_side`{' or widen the patterns' if given else ''}."
-                    )
-                )
+        given_min_side = None if self.min_side == MIN_SIDE else self.min_side
+        with self.inferring(self.include, self.exclude, given_min_side):
+            self._expect_matrices(pl_module)
+
+    def _expect_matrices(self, pl_module: LightningModule) -> None:
+        if self.matrices:
+            return
+        settings = f"`min_side`={self.min_side}"
+        remedy = "Lower `min_side`"
+        if self.include is not None:
+            settings += f", `include`={self.include!r}"
+        if self.exclude is not None:
+            settings += f", `exclude`={self.exclude!r}"
+        if self.include is not None or self.exclude is not None:
+            remedy += " or widen the patterns"
+        raise deliberate(
+            ValueError(
+                "Expected RankMonitor to find a weight matrix with at least `min_side` rows and columns "
+                f"({settings}), got none in {type(pl_module).__name__}. {remedy}."
+            )
+        )
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Choose the matrices, prepare the bound and take the first measurement."""
@@ -300,13 +312,13 @@ class RankMonitor(Monitor):
                 "All matrices that RankMonitor measures are frozen. Lower `min_side` or widen the patterns to reach "
                 "trainable ones, or set `include_frozen=True` if this is intended."
             )
-        self.bound = (
-            BoundTracker(self.matrices, trainer, self._guard.attempt) if self.log_bound else None
-        )
-        if self.bound is not None:
+        if self.log_bound:
+            self.bound = BoundTracker(self.matrices, trainer, self._guard.attempt)
             self.bound.attach_hooks()
-        if self.bound is not None and self._bound_state is not None:
-            self.bound.load_state_dict(self._bound_state)
+            if self._bound_state is not None:
+                self.bound.load_state_dict(self._bound_state)
+        else:
+            self.bound = None
         self._feature_monitor.start(trainer)
         super().on_train_start(trainer, pl_module)
 
@@ -341,7 +353,8 @@ class RankMonitor(Monitor):
         if self._reads_features and trainer.state.fn == "fit" and not trainer.sanity_checking:
             self._warn_of_collapse(trainer, pl_module)
             # Lightning counts the batch before a validation only after it.
-            self._log_changed_count(trainer, num_uncounted=int(not is_accumulating(trainer)))
+            num_uncounted = 0 if is_accumulating(trainer) else 1
+            self._log_changed_count(trainer, num_uncounted)
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Measure if it is due, and report a collapse that was confirmed since the last measurement."""
@@ -366,9 +379,10 @@ class RankMonitor(Monitor):
         self._feature_monitor.end_batch(trainer)
         super().on_train_batch_end(trainer, pl_module, *args, **kwargs)
         # The first measurement of the weights came before any forward pass.
-        is_first = self._reads_features and self._feature_monitor.ends_first_step(trainer)
-        if is_first and (values := self._record_features(trainer)):
-            self._log(trainer, values, num_uncounted=1)
+        if self._reads_features and self._feature_monitor.ends_first_step(trainer):
+            values = self._record_features(trainer)
+            if values:
+                self._log(trainer, values, num_uncounted=1)
         self._warn_of_collapse(trainer, pl_module)
 
     def on_exception(
@@ -380,12 +394,13 @@ class RankMonitor(Monitor):
         if self.bound is not None:
             self.bound.remove_hooks()
 
-    def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
+    def measure(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Take all measures, of as many matrices as the budget allows."""
         has_new = self._track_unfrozen(pl_module)
         if self.schedule.begin is None:
             seconds, num_bytes = estimate_cost(self.matrices, self.spectra)
-            num_bytes += self.measure_features * self._feature_monitor.tracker.num_bytes
+            if self.measure_features:
+                num_bytes += self._feature_monitor.tracker.num_bytes
             self.expect_cost(trainer, seconds / trainer.world_size, num_bytes)
         if has_new or not self.history.times:  # every matrix needs a first value
             self.size = self.schedule.sizes.full
@@ -396,16 +411,16 @@ class RankMonitor(Monitor):
             self._rotation.skip_frozen(self.matrices, chosen)
         return self._record(trainer, table, chosen, full=True) | self._record_features(trainer)
 
-    def cheap_look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
+    def measure_cheaply(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Take only the measures that need no singular values but the largest."""
         chosen = self._rotation.take(self.matrices)
         table = self._measure(trainer, pl_module, self.norms, chosen)
         return self._record(trainer, table, chosen, full=False) | self._record_features(trainer)
 
     def _wanted(self) -> list[WeightMatrix]:
-        return self._readable(
-            self._selected if self.include_frozen else without_frozen(self._selected)
-        )
+        if self.include_frozen:
+            return self._readable(self._selected)
+        return self._readable(without_frozen(self._selected))
 
     def _readable(self, matrices: list[WeightMatrix]) -> list[WeightMatrix]:
         """Return those that can be read, and forget the others."""
@@ -417,12 +432,12 @@ class RankMonitor(Monitor):
     def _restored_matrices(self, pl_module: LightningModule) -> list[WeightMatrix]:
         """Return the matrices of a restored history; empty if there is none, or it belongs to another model."""
         known = {matrix.name: matrix for matrix in self._selected}
-        if missing := [name for name in self._names if name not in known]:
+        missing = [name for name in self._names if name not in known]
+        if missing:
             # Older checkpoints track the factors of adapters separately.
             with warnings.catch_warnings():
-                warnings.simplefilter(
-                    "ignore", NoEffectWarning
-                )  # said below; these are not the user's patterns
+                # These are not the user's patterns, and another warning follows.
+                warnings.simplefilter("ignore", NoEffectWarning)
                 factors = search_matrices(pl_module, missing, None, 1, lora_updates=False)
             known |= {matrix.name: matrix for matrix in factors}
         restored = self._readable([known[name] for name in self._names if name in known])
@@ -447,7 +462,8 @@ class RankMonitor(Monitor):
         free_gathered_weights(pl_module)
         tracked = set(self._names)
         new = [each for each in self._selected if each.name not in tracked and each.is_trainable]
-        if new := self._readable(new):
+        new = self._readable(new)
+        if new:
             self._track([*self.matrices, *new])
         if self.bound is not None:
             for matrix in new:
@@ -458,12 +474,13 @@ class RankMonitor(Monitor):
         self, trainer: Trainer, table: Tensor, chosen: list[int], full: bool
     ) -> dict[str, float]:
         """Append a table to the history, and return the values to log."""
-        again = self.history.add(trainer.global_step, table, full)
+        is_repeat = self.history.add(trainer.global_step, table, full)
         alive = self.history.alive(table)
         # Adapters are initialised to zero: they have rank 0, but are not dead.
         is_adapter = torch.tensor([isinstance(matrix, LoRAUpdate) for matrix in self.matrices])
         untrained = is_adapter & (self.history.first_norms() == 0)
-        means = mean_over_alive(table, alive if alive.any() else untrained).tolist()
+        averaged = alive if alive.any() else untrained
+        means = mean_over_alive(table, averaged).tolist()
         values = {"rank/num_dead": float((~alive & ~untrained).sum())}
         for key, mean, row in zip(self.spectra.keys, means, table.tolist(), strict=True):
             if full or key in self.norms.keys:
@@ -471,9 +488,12 @@ class RankMonitor(Monitor):
                 values[name] = mean
                 if self.log_layers:
                     values |= {f"{name}/{self._names[index]}": row[index] for index in chosen}
-        if full and (adapters := self._adapters()):
+        adapters = self._adapters() if full else {}
+        if adapters:
             values["rank/rank_utilization"] = fmean(each.utilization for each in adapters.values())
-        return values if again else values | self._bounds(table)
+        if not is_repeat:
+            values |= self._bounds(table)
+        return values
 
     def _record_features(self, trainer: Trainer) -> dict[str, float]:
         """Measure what was observed, and return the values to log."""
@@ -491,7 +511,8 @@ class RankMonitor(Monitor):
     def _log_changed_count(self, trainer: Trainer, num_uncounted: int) -> None:
         """Log the number of collapsed layers, if batches between measurements have changed it; a collective."""
         tracker = self._feature_monitor.tracker
-        tracker.share_count(trainer, trainer.global_step if self._is_final else None)
+        end = trainer.global_step if self._is_final else None
+        tracker.share_count(trainer, end)
         if tracker.num_collapsed != self._last_values.get("rank/num_collapsed", 0):
             self._log(trainer, {"rank/num_collapsed": float(tracker.num_collapsed)}, num_uncounted)
 
@@ -500,17 +521,19 @@ class RankMonitor(Monitor):
         return self.measure_features and not self._unsupported
 
     def _plan(self, trainer: Trainer) -> Plan:
-        max_overhead = self.schedule.max_overhead
+        budget = None
+        if self.schedule.max_overhead is not None:
+            budget = PLANNED * self.schedule.max_overhead * self._seconds()
         is_due = self.unit == "epoch" and self.schedule.is_due(self._count(trainer) + 1)
         return Plan(
             run_length=self._run_length,
             is_due=partial(self.is_due, trainer),
             is_due_after_epoch=is_due,
-            budget=None if max_overhead is None else PLANNED * max_overhead * self._seconds(),
+            budget=budget,
         )
 
-    def _look_if_affordable(self, trainer: Trainer, *args: Any, **kwargs: Any) -> None:
-        super()._look_if_affordable(trainer, *args, **kwargs)
+    def _measure_if_affordable(self, trainer: Trainer, *args: Any, **kwargs: Any) -> None:
+        super()._measure_if_affordable(trainer, *args, **kwargs)
         self._feature_monitor.end_window()
         if kwargs.get("last") and self._reads_features:
             # A validation may have followed the final measurement.
@@ -518,10 +541,11 @@ class RankMonitor(Monitor):
             self._log_changed_count(trainer, num_uncounted=0)
 
     def _describe_overhead(self) -> str:
+        if not self._last_keys:
+            return ""
         seconds = self._feature_monitor.seconds
         schedule = replace(self.schedule, spent=self.schedule.spent + seconds)
-        said = describe_overhead(schedule, self._seconds_before - seconds)
-        return said if self._last_keys else ""
+        return describe_overhead(schedule, self._seconds_before - seconds)
 
     def _adapters(self) -> dict[int, AdapterRank]:
         """Return the latest effective rank of each adapter, by column."""
@@ -538,19 +562,22 @@ class RankMonitor(Monitor):
     def _describe_start(self, trainer: Trainer, pl_module: LightningModule) -> MessageLike:
         """Return the measures and the number of matrices."""
         names = ", ".join(key for key in self.spectra.keys if key != NORM)
-        said = detail(names, "rank") + f" of {len(self.matrices)} weight matrices"
-        if num_adapters := sum(isinstance(matrix, LoRAUpdate) for matrix in self.matrices):
-            said += f", {num_adapters} of them LoRA updates"
-        if num_frozen := len({matrix.name for matrix in self._selected} - set(self._names)):
-            said += f", excluding {num_frozen} frozen"
+        text = detail(names, "rank") + f" of {len(self.matrices)} weight matrices"
+        num_adapters = sum(isinstance(matrix, LoRAUpdate) for matrix in self.matrices)
+        if num_adapters:
+            text += f", {num_adapters} of them LoRA updates"
+        num_frozen = len({matrix.name for matrix in self._selected} - set(self._names))
+        if num_frozen:
+            text += f", excluding {num_frozen} frozen"
         if self.schedule.alternates:
             cheap = ", ".join(key for key in self.norms.keys if key != NORM) or "norms"
-            said += detail(f", at some intervals only {cheap}")
+            text += detail(f", at some intervals only {cheap}")
         if self.bound is None:
-            return said
-        if applies := sum(owner is not None for owner in self.bound.owners):
-            return said + f", with a bound for {applies} of them"
-        return said + ", the bound is not applicable" + detail(" to this optimizer or precision")
+            return text
+        num_bounded = sum(owner is not None for owner in self.bound.owners)
+        if num_bounded:
+            return text + f", with a bound for {num_bounded} of them"
+        return text + ", the bound is not applicable" + detail(" to this optimizer or precision")
 
     def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Return whether anything has collapsed or died, and how much of r the adapters use."""
@@ -575,14 +602,14 @@ class RankMonitor(Monitor):
 
         # The numbers follow the first verdict.
         verdict = findings.pop(0)
-        num_looks = len(self.history.headline().times)
-        if num_looks >= ENOUGH_LOOKS and not (any(problems) or adapters):
+        num_measurements = len(self.history.headline().times)
+        if num_measurements >= ENOUGH_MEASUREMENTS and not (any(problems) or adapters):
             verdict = with_trend(verdict, history, names)
         elif others:
             where = "other layers" if adapters else "weights"
             verdict = with_details(verdict, f"In the {where}, {history.describe(names, end)}.")
         verdict = with_details(verdict, describe_extremes(latest, step, end))
-        return [self._with_too_few(verdict, trainer, num_looks), *findings]
+        return [self._with_too_few(verdict, trainer, num_measurements), *findings]
 
     def _find_warnings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Return a divergence or a collapse. Vanished matrices may yet grow."""
@@ -597,7 +624,8 @@ class RankMonitor(Monitor):
             return None
         finding = judge_adapters(list(adapters.values()), is_early=step < MIN_STEPS)
         first_norms = self.history.tables[0][self.spectra.keys.index(NORM)]
-        if num := sum(bool(first_norms[index] > 0) for index in adapters):
+        num = sum(bool(first_norms[index] > 0) for index in adapters)
+        if num:
             caveat = f"{num} did not start at zero, so their rank is not that of their change in this run."
             return with_caveat(finding, caveat)
         return finding
@@ -631,7 +659,7 @@ class RankMonitor(Monitor):
     def _bounds(self, table: Tensor) -> dict[str, float]:
         if self.bound is None:
             return {}
-        self.bound.look(table[self.spectra.keys.index(NORM)].tolist())
+        self.bound.measure(table[self.spectra.keys.index(NORM)].tolist())
         values = {}
         for eps in self.bound_eps:
             relative = self.bound.bounds(eps)
@@ -698,7 +726,8 @@ class RankMonitor(Monitor):
         reduce_sum(taken, world_size)
         table = torch.full((len(self.spectra.keys), len(self.matrices)), torch.nan)
         rows = torch.tensor([self.spectra.keys.index(key) for key in stats])
-        if (latest := self.history.latest()) is not None:
+        latest = self.history.latest()
+        if latest is not None:
             table[rows] = latest[rows].to(table)
         table[rows[:, None], chosen] = taken.cpu()
         return table

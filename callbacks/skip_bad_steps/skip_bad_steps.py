@@ -95,7 +95,8 @@ class SkipBadSteps(Reporter, TrainerCallback):
         preflight(trainer, self)
         self._last_logged = None
         folder = path_of(gather_texts(trainer, log_folder(trainer))[0], FOLDER)
-        self._guard = guard = StepGuard(trainer, self._histories, self._log, folder)
+        guard = StepGuard(trainer, self._histories, self._log, folder)
+        self._guard = guard
         if isinstance(trainer.strategy, SkipsSteps):
             trainer.strategy.allow_skips(self._is_bad)
         # Not `wrap`: a data module pickles its trainer for spawned loader workers.

@@ -49,10 +49,13 @@ class BadStep:
 
     def describe(self, num_ranks: int) -> str:
         """Say what has happened, in a clause."""
-        noun = "rank" if len(self.ranks) == 1 else "ranks"
-        where = f" on {noun} {_listed(self.ranks, len(self.ranks))}"
-        if len(self.ranks) == num_ranks:
-            where = " on all ranks" if num_ranks > 1 and self.cause is Cause.LOSS else ""
+        if len(self.ranks) != num_ranks:
+            noun = "rank" if len(self.ranks) == 1 else "ranks"
+            where = f" on {noun} {_listed(self.ranks, len(self.ranks))}"
+        elif num_ranks > 1 and self.cause is Cause.LOSS:
+            where = " on all ranks"
+        else:
+            where = ""
         if self.cause is Cause.SPIKE:
             layer = f", with its largest part in `{self.layer}`" if self.layer else ""
             return f"the gradient norm{where} was {self.ratio:.3g} times its median{layer}"

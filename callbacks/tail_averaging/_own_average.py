@@ -36,7 +36,7 @@ class OwnAverage:
         """Watch a run."""
 
         def start_validation(original: Callable[[], None]) -> None:
-            # Before all hooks, and after a strategy has put the common model in place.
+            # Before all hooks, and after a strategy has put the averaged model in place.
             self._before_hooks = self._sample(self._weights)
             original()
 

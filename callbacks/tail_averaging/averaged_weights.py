@@ -159,7 +159,7 @@ class AveragedWeights:
         """Return the average by name, which later updates may change in place."""
         return read_average(self.state_dict())
 
-    def common_values(self, trainer: Trainer) -> dict[str, Tensor]:
+    def values_over_ranks(self, trainer: Trainer) -> dict[str, Tensor]:
         """Return the average over steps and ranks, which call this together."""
         values = self.values()
         if self.has_diverged and trainer.state.fn == TrainerFn.FITTING:

@@ -169,7 +169,7 @@ class ModuleWeights:
 
     def swap_in(self, trainer: Trainer, module: LightningModule) -> None:
         """Swap in the average and its statistics; a collective."""
-        self.swapped.swap_in(module, self._average.common_values(trainer))
+        self.swapped.swap_in(module, self._average.values_over_ranks(trainer))
         self._statistics.refresh(trainer, self._average.num_updates)
         self.swapped.swap_in(module, self._statistics.values)
 
@@ -225,7 +225,7 @@ class ModuleWeights:
         if trainer.interrupted or not self._average.is_of(module):  # other ranks may not come
             return {}
         self.recalibrate(trainer, module)
-        return {**self._average.common_values(trainer), **self._statistics.values}
+        return {**self._average.values_over_ranks(trainer), **self._statistics.values}
 
     # After training.
 
@@ -278,7 +278,8 @@ class ModuleWeights:
             return True
         rename = renamer(named_tensors(module), {})
         self._average.follow_names(module)
-        self.last_iterate = last = {rename(name): x for name, x in self.last_iterate.items()}
+        last = {rename(name): x for name, x in self.last_iterate.items()}
+        self.last_iterate = last
         self.samples = {rename(name): x for name, x in self.samples.items()}
         is_edited = self.is_kept and self.have_changed(module)  # by value, since it may be a copy
         self.last_iterate = {}

@@ -251,7 +251,7 @@ class TailAveraging(Reporter, TrainerCallback):
                     rank_zero_info(_RESTARTS)
                 self._reset()
             self._module_weights.expect_fit()
-            # Now, to run inside the wrapper in which a strategy puts the common model in place.
+            # Now, to run inside the wrapper in which a strategy puts the averaged model in place.
             self._loop_patches.remove()
             end = partial(self._end_training, trainer, pl_module)
             self._loop_patches.wrap(trainer.fit_loop, "on_run_end", end)
@@ -278,22 +278,19 @@ class TailAveraging(Reporter, TrainerCallback):
         preflight(trainer, self)
         held.settle_fit()
         self._weights.follow_names(pl_module)
-        goes_on = 0 < trainer.global_step == held.step and self._weights.is_of(pl_module)
-        if goes_on and held.have_changed(pl_module):
-            goes_on = False
+        is_same_step = trainer.global_step > 0 and trainer.global_step == held.step
+        continues = is_same_step and self._weights.is_of(pl_module)
+        if continues and held.have_changed(pl_module):
+            continues = False
             rank_zero_info(_RESTARTS)
         held.samples = {}
-        is_old = self._is_resumed or goes_on
+        is_old = self._is_resumed or continues
+        self._weights.kind = self.kind
         # The window of `anytime` begins between a quarter and half of the steps so far.
-        is_open = self.kind == "tail" and 0.25 <= self.start <= 0.5
-        is_open = is_open and not math.isfinite(num_training_steps(trainer))
-        first = 0
-        self._weights.kind = "anytime" if is_open else self.kind
-        if self._weights.kind != "anytime":
-            first = num_steps_before_tail(trainer, self.start, "start")
-            if self._counts_batches(pl_module):
-                first = self._first_step if is_old else 0
-                first = trainer.global_step if is_before_tail(trainer, self.start) else first
+        can_be_anytime = self.kind == "tail" and 0.25 <= self.start <= 0.5
+        if can_be_anytime and not math.isfinite(num_training_steps(trainer)):
+            self._weights.kind = "anytime"
+        first = self._find_first_step(trainer, pl_module, is_old=is_old)
         # An average that begins later than now is that of a longer training: nothing of the old one belongs to it.
         if not (is_old and self._weights.num_updates) or first >= trainer.global_step:
             self._reset()
@@ -309,6 +306,19 @@ class TailAveraging(Reporter, TrainerCallback):
             self._own_average.attach(trainer)
         self._announce_start(trainer, self._introduction(pl_module))
 
+    def _find_first_step(
+        self, trainer: Trainer, pl_module: LightningModule, *, is_old: bool
+    ) -> int:
+        """Return the number of steps before the average, which may continue an old one."""
+        if self._weights.kind == "anytime":
+            return 0
+        first = num_steps_before_tail(trainer, self.start, "start")  # which also checks `start`
+        if not self._counts_batches(pl_module):
+            return first
+        if is_before_tail(trainer, self.start):
+            return trainer.global_step
+        return self._first_step if is_old else 0
+
     def on_before_optimizer_step(
         self, trainer: Trainer, pl_module: LightningModule, optimizer: Optimizer
     ) -> None:
@@ -321,7 +331,8 @@ class TailAveraging(Reporter, TrainerCallback):
         self, trainer: Trainer, pl_module: LightningModule, *args: Any, **kwargs: Any
     ) -> None:
         """Include the weights, if they have made a step and it is time to."""
-        self._module_weights.step = step = trainer.global_step
+        step = trainer.global_step
+        self._module_weights.step = step
         if self._weights.is_detached:  # the state of another replica, loaded during this batch
             self._weights.attach(pl_module)
         if self._counts_batches(pl_module) and is_before_tail(trainer, self.start):

@@ -220,7 +220,7 @@ class TangentKernelMonitor(Monitor):
         remedy = "Use a strategy that replicates parameters, such as `ddp`."
         refuse_sharded_model(pl_module, "TangentKernelMonitor", remedy)
 
-    def look(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
+    def measure(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Measure the residual and forecast its decay. Runs on every rank; the values of rank 0 are used."""
         step, scales = descent_step(trainer, pl_module, self.lr)
         with (
@@ -327,10 +327,10 @@ class TangentKernelMonitor(Monitor):
         few = self.too_few(trainer, self._num_looks).strip()
         now = self.last
         if now is None:
-            return [
-                self._with_too_few(not_measured("no error was measured."), trainer, self._num_looks)
-            ]
-        if warnings := self._find_warnings(trainer, pl_module):
+            finding = not_measured("no error was measured.")
+            return [self._with_too_few(finding, trainer, self._num_looks)]
+        warnings = self._find_warnings(trainer, pl_module)
+        if warnings:
             return [with_details(each, few) for each in warnings]
         begin = f"at step {now.time} the residual is {now.residual:.3g}"
         if not now.residual:
@@ -339,26 +339,27 @@ class TangentKernelMonitor(Monitor):
             top = f"; the top curvature eigenvalue is {now.curve.largest_eigenvalue:.3g}."
             remedy = f"There is no forecast, because {self._no_step(trainer)}: set `lr` to forecast plain SGD."
             return [result(begin + top, action=remedy, details=few)]
-        low, high = (f"{share:.1%}" for share in now.learned(now.num_steps))
-        share = low if low == high else f"{low} to {high}"
+        forecast = self._describe_forecast(trainer, now)
         stability = now.step.lr * now.curve.largest_eigenvalue
-        # Probabilities change on the way, and with them how fast each sample is learned.
-        order = "" if now.probabilities is None else " to first order"
+        limit = f"Learning rate times largest curvature is {stability:.3g}; above {now.step.limit:.3g} the error"
+        if stability > now.step.limit:
+            finding = result(f"{begin}. {limit} grows.", action="Lower the learning rate.")
+            return [with_details(finding, forecast, few)]
+        return [result(f"{begin}; {forecast}", details=sentences(f"{limit} would grow.", few))]
+
+    def _describe_forecast(self, trainer: Trainer, now: Outlook) -> str:
+        low, high = (f"{fraction:.1%}" for fraction in now.learned(now.num_steps))
+        learned = low if low == high else f"{low} to {high}"
+        steps = "step" if now.num_steps == 1 else "steps"
+        text = f"{now.num_steps} more {steps} would learn {learned} of it"
+        if now.probabilities is not None:
+            # Probabilities change on the way, and with them how fast each sample is learned.
+            text += " to first order"
         num_rows = len(trainer.train_dataloader.dataset)  # type: ignore[union-attr]  # measured, so it exists
         num_used = self._num_used or self.num_samples
-        alone = f", if there were only these {num_used} of {num_rows} samples"
-        alone = alone if num_used < num_rows else ""
-        more = f"{now.num_steps} more step{'' if now.num_steps == 1 else 's'}"
-        is_unstable = stability > now.step.limit
-        forecast = f"{more} would learn {share} of it{order}{alone}."
-        limit = (
-            f"Learning rate times largest curvature is {stability:.3g}; above {now.step.limit:.3g} the error "
-            f"{'grows' if is_unstable else 'would grow'}."
-        )
-        if is_unstable:
-            finding = result(f"{begin}. {limit}", action="Lower the learning rate.")
-            return [with_details(finding, forecast, few)]
-        return [result(f"{begin}; {forecast}", details=sentences(limit, few))]
+        if num_used < num_rows:
+            text += f", if there were only these {num_used} of {num_rows} samples"
+        return f"{text}."
 
     def _find_warnings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         now = self.last

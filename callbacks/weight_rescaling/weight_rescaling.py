@@ -182,7 +182,8 @@ class WeightRescaling(Reporter, TrainerCallback):
         self._optimizers: list[RescaledOptimizer] = []
         self._has_begun = False
         self._target = self.settings.target  # a checkpoint may replace `auto`
-        self._num_epochs = self._num_times = 0
+        self._num_epochs = 0
+        self._num_times = 0
         self._first_norm: float | None = None
 
     @property

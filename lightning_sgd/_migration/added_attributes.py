@@ -1,8 +1,8 @@
 """Give an unpickled plug-in, and each of its parts, the attributes that were added after the release that made it.
 
 darts and ``save_hyperparameters`` pickle callbacks, and unpickling does not call ``__init__``. Rows are never deleted.
-An attribute that changes its type or shape gets a new name, so that a row can convert the old one. Private names appear
-as strings, since they are the keys of stored data.
+An attribute that changes its type or shape gets a new name, so that a row can convert the old one. One that only
+changes its name is listed in ``RENAMED``. Private names appear as strings, since they are the keys of stored data.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from lightning_sgd.callbacks._monitoring.recorders._batch_sources import Success
 from lightning_sgd.callbacks._monitoring.recorders.gradient_norms import GradientNorms
 from lightning_sgd.callbacks._monitoring.recorders.gradient_window import GradientWindow
 from lightning_sgd.callbacks._monitoring.recorders.noise_recorder import NoiseRecorder
+from lightning_sgd.callbacks._monitoring.schedule import MeasurementSchedule
 from lightning_sgd.callbacks._training._renamed_keys import RenamedKeys
 from lightning_sgd.callbacks.batch_size_doubling.batch_size_doubling import BatchSizeDoubling
 from lightning_sgd.callbacks.byzantine_monitor import ByzantineMonitor
@@ -74,7 +75,7 @@ from lightning_sgd.strategies._averaging.parameter_averaging import (
 from lightning_sgd.strategies._averaging.rounds import Round, Rounds, RoundSettings
 from lightning_sgd.strategies._checkpoints.kept_exchanges import KeptExchanges
 from lightning_sgd.strategies._checkpoints.saved_weights import SavedWeights
-from lightning_sgd.strategies._core.common_model import CommonModel
+from lightning_sgd.strategies._core.averaged_model import ModelAverage
 from lightning_sgd.strategies._core.evaluation import Evaluation
 from lightning_sgd.strategies._core.payload import Payload
 from lightning_sgd.strategies._core.rank_checkpoints import RankCheckpoints
@@ -271,7 +272,7 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "_longest_period": _longest_period,
         "_resumed_from": None,
     },
-    CommonModel: {"kept": lambda _: KeptExchanges()},
+    ModelAverage: {"kept": lambda _: KeptExchanges()},
     Evaluation: {"_validation": None, "counts": lambda _: PauseTraffic()},
     FollowedBuffers: {"by_kind": False},
     GossipPGAStrategy: {"lr_compensation": False},
@@ -326,21 +327,43 @@ DEFAULTS: dict[type, dict[str, Default]] = {
 }
 """By class; subclasses get the rows of their bases first."""
 
+RENAMED: dict[type, dict[str, str]] = {
+    MeasurementSchedule: {
+        "glance_cost": "cheap_cost",
+        "has_cheap_look": "has_cheap_measurement",
+        "is_cheap_look_free": "is_cheap_free",
+        "look_cost": "full_cost",
+        "spent_on_glances": "spent_on_cheap",
+    },
+    UnwrappedStrategy: {"common_model": "averaged_model"},
+}
+"""By class, the present name of each attribute that pickles hold under another one."""
+
 
 def complete_old_pickles() -> None:
-    """Let the classes of the table apply it whenever they are unpickled."""
-    for cls in DEFAULTS:
+    """Let the classes of the tables apply them whenever they are unpickled."""
+    for cls in DEFAULTS.keys() | RENAMED.keys():
         cls.__setstate__ = partialmethod(_set_state, cls)  # type: ignore[attr-defined]  # `object` has none
 
 
 def _set_state(self: Any, cls: type[Any], state: Any) -> None:
+    if cls in RENAMED:
+        state = _renamed(state, RENAMED[cls])
     # A base has rows too, or a user's mixin restores the state.
     getattr(super(cls, self), "__setstate__", partial(_assign, self))(state)
-    for name, default in DEFAULTS[cls].items():
+    for name, default in DEFAULTS.get(cls, {}).items():
         # The value of the class may not fit this object's arguments.
         is_set = name in vars(self) if hasattr(self, "__dict__") else hasattr(self, name)
         if not is_set:
             setattr(self, name, default(self) if callable(default) else default)
+
+
+def _renamed(state: Any, new_names: dict[str, str]) -> Any:
+    if isinstance(state, tuple):  # the attributes and the slots
+        return tuple(_renamed(part, new_names) for part in state)
+    if isinstance(state, dict):
+        return {new_names.get(name, name): value for name, value in state.items()}
+    return state
 
 
 def _assign(self: object, state: Any) -> None:

@@ -22,6 +22,7 @@ from lightning_sgd.callbacks._monitoring.recorders._batch_sources import (
     Ranks,
     Successive,
 )
+from lightning_sgd.callbacks._monitoring.schedule import MeasurementSchedule, Sizes
 from lightning_sgd.callbacks.rank_monitor.layers import Layer
 from lightning_sgd.callbacks.rank_monitor.summaries import Summary
 from lightning_sgd.callbacks.rank_monitor.verdict import Check, Mode, Outcome, Streak, Verdict
@@ -58,6 +59,8 @@ MOVED: dict[str, object] = {
     "_run.reporter.FindingStore": ResultStore,
     "_system.loader_workers.WorkerShield": GracePeriod,
     "callbacks._monitoring._kept_batches.KeptBatches": KeptBatches,
+    "callbacks._monitoring.look_schedule.LookSchedule": MeasurementSchedule,
+    "callbacks._monitoring.look_schedule.Sizes": Sizes,
     "callbacks._monitoring.recorders.noise_recorder._Microbatches": Microbatches,
     "callbacks._monitoring.recorders.noise_recorder._Ranks": Ranks,
     "callbacks._monitoring.recorders.noise_recorder._Successive": Successive,

@@ -23,7 +23,7 @@ from lightning_sgd._run.protocols import (
     BeginsLater,
     HasReplicas,
     KeepsRandomStates,
-    LooksAtIntervals,
+    MeasuresAtIntervals,
     PlansSteps,
 )
 from lightning_sgd._tensors.distributed import gather_within
@@ -37,8 +37,8 @@ HEADING = "lightning-sgd, before the first step:"
 NEWEST_TESTED = 2, 6
 PATIENCE = 600.0
 """Seconds for which a rank waits here for the others, which may still prepare their data."""
-ENOUGH_LOOKS = 3
-"""With fewer looks monitors say nothing about the course of a training, and recommend nothing."""
+ENOUGH_MEASUREMENTS = 3
+"""With fewer, monitors say nothing about the course of a run, and recommend nothing."""
 FAR_OFF = 5
 """A schedule that gets so many times more calls than it plans, or fewer, is called at the wrong interval."""
 
@@ -110,7 +110,7 @@ def examine_settings(trainer: Trainer) -> Iterator[Diagnosis]:
     """Compare schedules and intervals with the length of the run, in ``on_train_start``."""
     yield from _about_schedules(trainer)
     if not getattr(trainer, "fast_dev_run", False):
-        yield from _about_looks(trainer, num_training_steps(trainer))
+        yield from _about_intervals(trainer, num_training_steps(trainer))
         yield from _about_beginnings(trainer)
     yield from _about_batch_sizes(trainer)
 
@@ -252,20 +252,20 @@ def about_schedule(scheduler: Any, interval: str, num_calls: float) -> Diagnosis
     return Diagnosis("ok", "learning rate", moves)
 
 
-def _about_looks(trainer: Trainer, num_steps: float) -> Iterator[Diagnosis]:
+def _about_intervals(trainer: Trainer, num_steps: float) -> Iterator[Diagnosis]:
     callbacks: list[Any] = trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
     intervals = {
         type(callback).__name__: every
         for callback in callbacks
-        if isinstance(callback, LooksAtIntervals)
+        if isinstance(callback, MeasuresAtIntervals)
         # An epoch of unknown length has no number of steps.
-        and math.isfinite(every := callback.steps_between_looks(trainer))
+        and math.isfinite(every := callback.steps_between_measurements(trainer))
     }
     if intervals:
-        yield about_looks(intervals, num_steps)
+        yield about_intervals(intervals, num_steps)
 
 
-def about_looks(intervals: Mapping[str, float], num_steps: float) -> Diagnosis:
+def about_intervals(intervals: Mapping[str, float], num_steps: float) -> Diagnosis:
     """Compare the intervals of all monitors with the length of the run.
 
     Args:
@@ -273,10 +273,10 @@ def about_looks(intervals: Mapping[str, float], num_steps: float) -> Diagnosis:
         num_steps: Optimizer steps of the run; infinite where that is not known.
 
     Example:
-        >>> print(about_looks({"RankMonitor": 500, "TailIndexMonitor": 10}, 60))
+        >>> print(about_intervals({"RankMonitor": 500, "TailIndexMonitor": 10}, 60))
         warning  monitors: RankMonitor every 500 of 60 steps, too rarely for a trend; set `every_n_steps` to 20 or less
     """
-    wanted = max(num_steps // ENOUGH_LOOKS, 1)
+    wanted = max(num_steps // ENOUGH_MEASUREMENTS, 1)
     rare = {name: every for name, every in intervals.items() if every > wanted}
     of = "" if math.isinf(num_steps) else f" of {num_steps:.0f}"
     each = ", ".join(f"{name} every {every:.0f}" for name, every in (rare or intervals).items())

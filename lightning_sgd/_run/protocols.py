@@ -174,10 +174,10 @@ def skips_bad_steps(trainer: Trainer) -> bool:
 
 
 @runtime_checkable
-class LooksAtIntervals(Protocol):
+class MeasuresAtIntervals(Protocol):
     """A callback that takes periodic measurements."""
 
-    def steps_between_looks(self, trainer: Trainer) -> float:
+    def steps_between_measurements(self, trainer: Trainer) -> float:
         """Return the interval in optimizer steps."""
 
 

@@ -360,9 +360,9 @@ class ScaledStep:
         if not self.normalizes():
             return f"not compensated for {name}"
         count = len(kinds) - kinds.count(Kind.PROPORTIONAL)
-        return f"compensated for {name}" + f" in {count} of {len(kinds)} groups" * (
-            count < len(kinds)
-        )
+        if count < len(kinds):
+            return f"compensated for {name} in {count} of {len(kinds)} groups"
+        return f"compensated for {name}"
 
     def scale(self, factor: float, kinds: Sequence[Kind] | None = None) -> Callable[[], None]:
         """Scale all groups, and return what undoes it; given their kinds, only normalized steps, without decay."""

@@ -1,4 +1,4 @@
-"""The common model of replicas whose weights differ between rounds: their mean."""
+"""The averaged model of replicas whose weights differ between rounds: their mean."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from lightning_sgd.strategies._averaging.round_means import average_narrow, pack
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import checksums, short_hash
 from lightning_sgd.strategies._comm.finite_means import FiniteMeans
-from lightning_sgd.strategies._core.common_model import CommonModel
+from lightning_sgd.strategies._core.averaged_model import ModelAverage
 from lightning_sgd.strategies._weights.buffers import ModuleBuffers
 from lightning_sgd.strategies._weights.hook_edits import combine_, discrete_tensors
 from lightning_sgd.strategies._weights.parameters import (
@@ -46,13 +46,13 @@ BufferPolicy: TypeAlias = Literal["auto", "average", "local", "rank0"]
 OptimizerStatePolicy: TypeAlias = Literal["match", "keep", "reset", "average"]
 
 
-class MeanModel(CommonModel):
+class MeanModel(ModelAverage):
     """The mean of the ranks' models, which also continues training after a round.
 
     Frozen parameters are not part of the rounds, but user code may change them, as it does an EMA teacher. Ranks
-    compare their checksums before each use of the common model, and average only those that differ. Likewise, a buffer
-    is sent only once it has been seen to differ, so attention masks and frozen batch norm statistics never are.
-    Integers and masks have no mean, and are taken from rank 0: masks in every round, integers for the common model.
+    compare their checksums before each use of the averaged model, and average only those that differ. Likewise, a
+    buffer is sent only once it has been seen to differ, so attention masks and frozen batch norm statistics never are.
+    Integers and masks have no mean, and are taken from rank 0: masks in every round, integers for the averaged model.
     Under the policy ``auto``, every round takes all buffers but normalization statistics from rank 0.
 
     Args:
@@ -60,7 +60,7 @@ class MeanModel(CommonModel):
         model_to_average: Returns this rank's model as it enters the mean; ``None`` for the parameters themselves.
 
     Attributes:
-        statistics: Estimates batch statistics for the common model, if those of training do not fit its weights.
+        statistics: Estimates batch statistics for the averaged model, if those of training do not fit its weights.
     """
 
     statistics: FreshStatistics | None = None
@@ -92,7 +92,7 @@ class MeanModel(CommonModel):
 
     @property
     def is_diverged(self) -> bool:
-        """Whether weights or buffers may differ from the common ones."""
+        """Whether weights or buffers may differ from the averaged ones."""
         if self.is_closed:
             return False
         if self.statistics is not None and self._has_trained:
@@ -290,9 +290,9 @@ class MeanModel(CommonModel):
         if tensors := [x for x in unique([*self._parameters, *self._buffers]) if x in varying]:
             self._back_up(tensors)  # now, because they are combined in place
             combine = partial(self._combine_rest, tensors, differing)
-            common = self.kept.mean(self.exchange, "rest", self._step, tensors, combine)
-            self._back_up(tensors, common)
-            copy_all_(tensors, common)
+            averaged = self.kept.mean(self.exchange, "rest", self._step, tensors, combine)
+            self._back_up(tensors, averaged)
+            copy_all_(tensors, averaged)
 
     def _load_weights(self, replica: OptimizerParameters, source: Sequence[Tensor] | None) -> None:
         if source is not None and (reloaded := self._reloaded_since_step()):

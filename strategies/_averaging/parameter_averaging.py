@@ -89,7 +89,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         drift_correction: Likewise; it stays ``auto`` in a run that decides by measurement.
     """
 
-    common_model: MeanModel | None
+    averaged_model: MeanModel | None
     compression: Compression | None = None
     make_outer: MakeOptimizer | None = None
     drift_correction: bool | Auto = False
@@ -186,9 +186,11 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         return parts if self.compression is None else f"{parts} as {self.compression}"
 
     def _describe_rounds(self) -> str:
-        (_, first), *later = table = self.schedule.table.items()
+        table = self.schedule.table.items()
+        (_, first), *later = table
         every = "step" if first == 1 else f"{first} steps"
-        every = ", ".join(f"{h} steps from step {k}" for k, h in table) if later else every
+        if later:
+            every = ", ".join(f"{h} steps from step {k}" for k, h in table)
         outer = "" if self.make_outer is None else f", then {describe_outer_step(self.make_outer)}"
         return f"averaged every {every}{self._describe_exchange()}{outer}"
 
@@ -207,7 +209,8 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     def choose(self, checkpoint: Mapping[str, Any] | None) -> None:
         """Keep the choices of a run of this strategy that is resumed, and otherwise make new ones."""
         saved = None if checkpoint is None else saved_run(checkpoint)
-        self._choose(saved if saved is not None and self._continues(saved) else None)
+        is_continued = saved is not None and self._continues(saved)
+        self._choose(saved if is_continued else None)
 
     def _continues(self, saved: SavedRun) -> bool:
         # Earlier releases left no trace of the compensation on a single replica.
@@ -240,24 +243,24 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         }
 
     def model_to_average(self, replica: OptimizerParameters) -> Sequence[Tensor] | None:
-        """Return this rank's model as it enters the common model; ``None`` for the parameters themselves."""
+        """Return this rank's model as it enters the averaged model; ``None`` for the parameters themselves."""
         return None
 
     @property
     def replicas(self) -> list[OptimizerParameters]:
         """What this rank trains, one per optimizer; empty outside of training."""
-        return [] if self.common_model is None else self.common_model.replicas
+        return [] if self.averaged_model is None else self.averaged_model.replicas
 
     def average(self, replica: OptimizerParameters, *, measure: bool = False) -> Tensor | None:
         """Continue on all ranks from the mean of their weights."""
-        assert self.common_model is not None
-        return self.common_model.average(replica, measure=measure)
+        assert self.averaged_model is not None
+        return self.averaged_model.average(replica, measure=measure)
 
     def describe_alone(self) -> str:
         """Say nothing: the mean of one model is that model."""
         return ""
 
-    def make_common_model(self) -> MeanModel:
+    def make_averaged_model(self) -> MeanModel:
         """Create the mean of the models, and with it the replicas."""
         return MeanModel(
             self.exchange,
@@ -347,8 +350,8 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         if self._is_warming_up(replica):
             assert self._peers is not None
             average_gradients(self._peers, replica, self._phases)
-            assert self.common_model is not None
-            self.common_model.copy_buffers()
+            assert self.averaged_model is not None
+            self.averaged_model.copy_buffers()
         elif self._drift is not None:
             self._drift.before_step(replica)
 
@@ -370,7 +373,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         has_gradients = any(param.grad is not None for param in replica.listed)
         replica.had_gradients |= has_gradients
         is_empty = replica.had_gradients and not has_gradients
-        if self.common_model is None or (roll_call := self.common_model.roll_call) is None:
+        if self.averaged_model is None or (roll_call := self.averaged_model.roll_call) is None:
             return is_empty and self.exchange is None
         if not is_empty:
             roll_call.pass_step(is_quiet=True)
@@ -438,9 +441,9 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         self._scaled_steps = {}
         self._drift = self._make_drift_control()
         if self.make_outer is not None and batch_norms(self._module):
-            assert self.common_model is not None
+            assert self.averaged_model is not None
             is_averaged = self.buffer_policy in ("auto", "average")
-            self.common_model.statistics = FreshStatistics(self._trainer, is_averaged=is_averaged)
+            self.averaged_model.statistics = FreshStatistics(self._trainer, is_averaged=is_averaged)
         step = self._phases
         step.join(Phase.BEFORE_UPDATE, self._follow_origins)
         if self.num_replicas > 1:
@@ -453,7 +456,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
 
     @property
     def _statistics(self) -> FreshStatistics | None:
-        return None if self.common_model is None else self.common_model.statistics
+        return None if self.averaged_model is None else self.averaged_model.statistics
 
     def _make_matching(self, replica: OptimizerParameters, peers: Collectives) -> MomentMatching:
         return MomentMatching(
@@ -488,10 +491,10 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
 
     def make_reload_watch(self) -> ReloadWatch | None:
         """Watch the weights, unless a single replica trains as it would without this strategy."""
-        assert self.common_model is not None
+        assert self.averaged_model is not None
         if self.num_replicas == 1 and not self._has_state:
             return None
-        ranks = self.exchange, self.common_model.roll_call
+        ranks = self.exchange, self.averaged_model.roll_call
         first = self.warmup_steps if self._distorts_edits else math.inf
         return ReloadWatch(self._module, self.replicas, *ranks, warns_after=first)
 
@@ -543,7 +546,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             self._rounds.restrict_measurements(replica)
         if self._layout.is_sharded and replica.tensors is not before:
             refuse_other_shards(self._module, self._layout.mesh, type(self).__name__)
-        if self.common_model is None or (roll_call := self.common_model.roll_call) is None:
+        if self.averaged_model is None or (roll_call := self.averaged_model.roll_call) is None:
             return
         if replica.tensors is before:
             roll_call.pass_step()
@@ -555,7 +558,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         remedy = "Freeze and unfreeze layers on all ranks in the same step."
         expect(not absent, "requires_grad", "the same on all ranks", got, remedy)
         verify_trainable(self.exchange, self._module, replica.tensors)
-        self.common_model.settle(replica, before, self._module)
+        self.averaged_model.settle(replica, before, self._module)
 
     def _follow_origins(self, replica: OptimizerParameters) -> None:
         if replica.num_steps >= self.warmup_steps and not self._rounds.have_begun:
@@ -690,7 +693,9 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         return ", with drift correction" if self.has_gradient_state else ""
 
     def _make_findings(self) -> list[Finding]:
-        return super()._make_findings() + ([] if self._drift is None else self._drift.findings())
+        if self._drift is None:
+            return super()._make_findings()
+        return super()._make_findings() + self._drift.findings()
 
     def _wait(self) -> None:
         """Wait for the exchanges in the background."""
@@ -741,7 +746,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         self, state: Mapping[str, Any], exchange: Collectives
     ) -> Mapping[str, Any]:
         """Combine the tensors of a state dictionary over the ranks."""
-        copied = {} if self.common_model is None else self.common_model.copied_buffers()
+        copied = {} if self.averaged_model is None else self.averaged_model.copied_buffers()
         step = self.num_replica_steps
         names = sorted(name for name, x in state.items() if isinstance(x, Tensor))
 
@@ -753,7 +758,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         means = self.kept.mean(exchange, ("saved", *names), step, inputs, combine)
         return {**state, **dict(zip(names, means, strict=True))}
 
-    def start_from_common(self) -> None:
+    def start_from_average(self) -> None:
         """Start every rank from the mean."""
         for replica in self.replicas:
             replica.share()

@@ -124,16 +124,26 @@ class PackedMean(Mean):
         self._shards = shards
         self._on_host = on_host or ([], lambda: None)
         if self.is_offset:
-            self._offset(flat := flat.clone() if keeps else flat, 1)
+            if keeps:
+                flat = flat.clone()
+            self._offset(flat, 1)
         self._layouts = [
             BlockLayout(x, self._wire.alignment, peers.slices.part) for x in flat.sizes
         ]
         pending = []
         for i, (now, begin) in enumerate(zip(flat.buffers, origin.buffers, strict=True)):
-            mine = map(peers.slices.take, (now, begin))
-            flag = is_far(*mine, is_finite=is_finite) if self._own else None
-            moved = now[HEADER:], begin[HEADER:], self._layouts[i]
-            packed = feedback.pack(i, *moved, peers.num_ranks, is_finite=is_finite, flag=flag)
+            flag = None
+            if self._own:
+                flag = is_far(peers.slices.take(now), peers.slices.take(begin), is_finite=is_finite)
+            packed = feedback.pack(
+                i,
+                now[HEADER:],
+                begin[HEADER:],
+                self._layouts[i],
+                peers.num_ranks,
+                is_finite=is_finite,
+                flag=flag,
+            )
             combine = partial(feedback.combine, i, now.dtype)
             pending.append(peers.start_packed(packed, combine, Purpose.ROUND, step))
         super().__init__(origin, partial(self._collect, peers, pending, step))
@@ -220,32 +230,44 @@ def carry_feedback(
     """Move the errors into the format's blocks for other :func:`places_of`; a collective in the replica."""
 
     def turn_(blocks: Tensor) -> Tensor:
-        for (some,) in chunks(blocks) if feedback.wire.is_rotated else ():
-            some.copy_(rotate(some))
+        if feedback.wire.is_rotated:
+            for (some,) in chunks(blocks):
+                some.copy_(rotate(some))
         return blocks
 
     feedback.release_row(peers.rank)
     part = peers.slices.part
     errors: dict[Tensor, Tensor] = {}
     for i, sizes in enumerate(before):
-        if (sent := feedback.residuals.pop(f"sent {i}", None)) is not None:
-            old = partial(BlockLayout, list(sizes.values()), feedback.alignment)
-            mine = turn_(sent[: old(part).num_blocks].to(next(iter(sizes), sent).device))
-            whole = peers.slices.join(mine.flatten(), Purpose.STATE, step)
-            errors |= {x: whole[at:][: sizes[x]] for x, at in zip(sizes, old().starts, strict=True)}
+        sent = feedback.residuals.pop(f"sent {i}", None)
+        if sent is None:
+            continue
+        own_layout = BlockLayout(list(sizes.values()), feedback.alignment, part)
+        whole_layout = BlockLayout(list(sizes.values()), feedback.alignment)
+        device = next(iter(sizes), sent).device
+        mine = turn_(sent[: own_layout.num_blocks].to(device))
+        whole = peers.slices.join(mine.flatten(), Purpose.STATE, step)
+        for (tensor, size), start in zip(sizes.items(), whole_layout.starts, strict=True):
+            errors[tensor] = whole[start:][:size]
     feedback.residuals = {}
     feedback.alignment = feedback.wire.alignment
     for i, sizes in enumerate(after):
-        new = BlockLayout(list(sizes.values()), feedback.alignment, part)
-        if kept := [
-            (errors[x], at) for x, at in zip(sizes, new.starts, strict=True) if x in errors
-        ]:
-            blocks = kept[0][0].new_zeros(new.num_blocks, BLOCK)
-            for error, start in kept:
-                into = blocks.view(-1)[max(start, 0) :]
-                values = error[max(-start, 0) :]
-                into[: len(values)] = values[: len(into)]
-            feedback.residuals[f"sent {i}"] = turn_(blocks)
+        layout = BlockLayout(list(sizes.values()), feedback.alignment, part)
+        places = zip(sizes, layout.starts, strict=True)
+        kept = [(errors[tensor], start) for tensor, start in places if tensor in errors]
+        if kept:
+            feedback.residuals[f"sent {i}"] = turn_(_in_blocks(kept, layout.num_blocks))
+
+
+def _in_blocks(errors: list[tuple[Tensor, int]], num_blocks: int) -> Tensor:
+    """Write each error at its start, which is negative if it begins before this rank's slice."""
+    like, _ = errors[0]
+    blocks = like.new_zeros(num_blocks, BLOCK)
+    for error, start in errors:
+        into = blocks.view(-1)[max(start, 0) :]
+        values = error[max(-start, 0) :]
+        into[: len(values)] = values[: len(into)]
+    return blocks
 
 
 def packed_buckets(

@@ -252,7 +252,8 @@ class Round:
             return PackedMean(
                 peers, feedback, flat, origin, step, shards=shards, on_host=on_host, **flags
             )
-        flat = flat.clone() if keeps else flat
+        if keeps:
+            flat = flat.clone()
         if self.is_delayed and isinstance(peers, Collectives):
             return Mean(flat, partial(peers.wait_mean, peers.all_reduce_mean_async(flat, step)))
         if peers is not None:

@@ -122,7 +122,9 @@ def mean_over_ranks(
 
 def refuse_malformed(checkpoint: Mapping[str, Any]) -> None:
     """Raise unless the parts of the ranks, if there are any, are what this version writes."""
-    content = checkpoint.get(KEY, {"version": VERSION, "ranks": [{KEY: {}}], "num_ranks": 1})
+    if KEY not in checkpoint:
+        return
+    content = checkpoint[KEY]
     version = content.get("version") if isinstance(content, Mapping) else None
     remedy = f"Resume with the version that wrote it, or delete the entry {KEY!r}: then all ranks start from the mean."
     if version != VERSION:
@@ -131,14 +133,17 @@ def refuse_malformed(checkpoint: Mapping[str, Any]) -> None:
             f"Expected `ckpt_path` to be a checkpoint of version {VERSION}, got {got}. {remedy}"
         )
     parts = content.get("ranks")
-    is_list = isinstance(parts, (list, tuple)) and len(parts) > 0
-    wrong = [r for r, part in enumerate(parts if is_list else []) if not _is_part(part)]
-    got = f"one without those of ranks {wrong}" if is_list else "one without any"
+    if isinstance(parts, (list, tuple)) and parts:
+        wrong = [rank for rank, part in enumerate(parts) if not _is_part(part)]
+        if not wrong and "num_ranks" in content:
+            return
+        got = f"one without those of ranks {wrong}"
+    else:
+        got = "one without any"
     remedy = f"Resume from an earlier one, or delete the entry {KEY!r}: then all ranks start from the mean."
-    if not is_list or wrong or "num_ranks" not in content:
-        raise InputError(
-            f"Expected `ckpt_path` to be a checkpoint with the states of the ranks, got {got}. {remedy}"
-        )
+    raise InputError(
+        f"Expected `ckpt_path` to be a checkpoint with the states of the ranks, got {got}. {remedy}"
+    )
 
 
 def _is_part(part: object) -> bool:
@@ -237,22 +242,34 @@ def mean_model(checkpoint: Checkpoint, readers: Readers = ALONE) -> Checkpoint:
 
     These are the optimizer states, and the states of callbacks that set ``has_diverged``, as ``TailAveraging`` does.
     """
-    parts = checkpoint[KEY]["ranks"] if KEY in checkpoint else []
     mean = {key: value for key, value in checkpoint.items() if key != KEY}
-    size = layout_of(checkpoint).ranks_per_replica if parts else 1
-    readers = readers if len(parts) > size else ALONE  # of one replica, each reads only its rows
-    # Counted from the end: of a first replica that was rejected, only rank 0 is there.
-    replicas = [parts[max(end - size, 0) : end] for end in range(len(parts), 0, -size)][::-1]
-    parts = [with_all_states(parts[0], parts)] if parts else []
-    parts += chain(*replicas[readers.rank :: readers.num_ranks])
-    if states := [part["optimizer_states"] for part in parts if "optimizer_states" in part]:
+    if KEY not in checkpoint or not checkpoint[KEY]["ranks"]:
+        return mean
+    all_parts = checkpoint[KEY]["ranks"]
+    size = layout_of(checkpoint).ranks_per_replica
+    if len(all_parts) <= size:
+        readers = ALONE  # of one replica, each reads only its rows
+    parts = _parts_to_read(all_parts, size, readers)
+    states = [part["optimizer_states"] for part in parts if "optimizer_states" in part]
+    if states:
         is_linear = can_average_optimizers(checkpoint, readers)
         mean["optimizer_states"] = mean_of_states(states, readers) if is_linear else states[0]
     for key, state in checkpoint.get("callbacks", {}).items():
-        if parts and isinstance(state, Mapping) and state.get("has_diverged") is True:
+        if isinstance(state, Mapping) and state.get("has_diverged") is True:
             states = [part.get("callbacks", {}).get(key, state) for part in parts]
             mean["callbacks"] = {**mean["callbacks"], key: mean_of_states(states, readers)}
     return mean
+
+
+def _parts_to_read(
+    parts: list[Checkpoint], ranks_per_replica: int, readers: Readers
+) -> list[Checkpoint]:
+    """Return the first part, which all readers get, and then the parts of this reader's replicas."""
+    # Counted from the end: of a first replica that was rejected, only rank 0 is there.
+    ends = reversed(range(len(parts), 0, -ranks_per_replica))
+    replicas = [parts[max(end - ranks_per_replica, 0) : end] for end in ends]
+    own = replicas[readers.rank :: readers.num_ranks]
+    return [with_all_states(parts[0], parts), *chain.from_iterable(own)]
 
 
 def with_all_states(checkpoint: Checkpoint, parts: Sequence[Checkpoint]) -> Checkpoint:

@@ -11,7 +11,7 @@ from typing import Any
 from lightning.pytorch.utilities import rank_zero_warn
 from torch import Tensor, nn
 
-from lightning_sgd._inputs.validation import Words, expect
+from lightning_sgd._inputs.validation import Words, bad_value
 from lightning_sgd._tensors.shards import LocalRows, is_sharded
 from lightning_sgd.strategies._checkpoints.leaves import Place, completed, map_leaves
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
@@ -34,12 +34,19 @@ def without_objects(part: Any, exchange: Collectives, step: int, *, is_folder: b
     if exchange.meet(Purpose.STATE, step, bool(mine))[0] and not mine:
         return part
     texts = exchange.gather_texts("\n".join(f"{hashed} {name}" for name, hashed in mine.items()))
-    first, *others = (dict(x.partition(" ")[::-2] for x in text.splitlines()) for text in texts)
-    found = [(rank, *each) for rank, of_rank in enumerate(others, 1) for each in of_rank.items()]
-    if is_folder and (own := [f"{name} on rank {r}" for r, name, _ in found if name not in first]):
-        got = Words(f"an object at {own[0]} only")
-        expect(False, "checkpoint", "plain data wherever rank 0 has no object", got, REMEDY)
-    if differing := [name for _, name, hashed in found if first.get(name, hashed) != hashed]:
+    first, *others = map(_hashes_by_name, texts)
+    unshared = []
+    differing = []
+    for rank, hashes in enumerate(others, 1):
+        for name, hashed in hashes.items():
+            if name not in first:
+                unshared.append(f"{name} on rank {rank}")
+            elif hashed != first[name]:
+                differing.append(name)
+    if is_folder and unshared:
+        got = Words(f"an object at {unshared[0]} only")
+        raise bad_value("checkpoint", "plain data wherever rank 0 has no object", got, REMEDY)
+    if differing:
         rank_zero_warn(
             f"The object at {differing[0]} differs between ranks, but all will resume with that of rank 0. {REMEDY}"
         )
@@ -47,6 +54,11 @@ def without_objects(part: Any, exchange: Collectives, step: int, *, is_folder: b
     return map_leaves(
         lambda place, leaf: PLACEHOLDER if repr(place) in shared else leaf, part, is_leaf=_is_opaque
     )
+
+
+def _hashes_by_name(text: str) -> dict[str, str]:
+    lines = (line.partition(" ") for line in text.splitlines())
+    return {name: hashed for hashed, _, name in lines}
 
 
 def with_objects(part: Any, first: Any) -> Any:

@@ -62,7 +62,7 @@ class SavedWeights:
     def for_rank(
         self, checkpoint: Mapping[str, Any], own: Mapping[str, Any], identical: Iterable[Tensor]
     ) -> dict[str, Any]:
-        """Return the checkpoint with this rank's weights in place of the common ones.
+        """Return the checkpoint with this rank's weights in place of the averaged ones.
 
         Args:
             own: This rank's values by name; missing entries stay as they are.
@@ -81,11 +81,14 @@ class SavedWeights:
             if not isinstance(state, Mapping):
                 return state
             names = {key: self._name_of(key, state, diverged) for key in state}
-            mine = {
-                key: own[name] if name in own else replace(state[key]) if is_deep else state[key]
-                for key, name in names.items()
-                if name not in omitted
-            }
+            mine = {}
+            for key, name in names.items():
+                if name in omitted:
+                    continue
+                if name in own:
+                    mine[key] = own[name]
+                else:
+                    mine[key] = replace(state[key]) if is_deep else state[key]
             is_same = not any(names.values()) and all(mine[key] is state[key] for key in mine)
             return state if is_same else mine
 
@@ -120,7 +123,8 @@ class SavedWeights:
         unnamed = []
         for place, entry in _tensors_of_module(checkpoint).items():
             name = self._names.get(id(entry), place[-1])
-            name = f"{name}_orig" if f"{name}_orig" in params else name  # saved after pruning
+            if f"{name}_orig" in params:
+                name = f"{name}_orig"  # saved after pruning
             if name in params:
                 missing.pop(params[name], None)
             elif name not in known:

@@ -180,7 +180,8 @@ def _grouped(texts: Mapping[int, str]) -> list[tuple[str, str]]:
 
 def _named(ranks: list[int]) -> str:
     more = f" and {len(ranks) - MAX_NAMED} more" if len(ranks) > MAX_NAMED else ""
-    return f"rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks[:MAX_NAMED]))}{more}"
+    noun = "ranks" if len(ranks) > 1 else "rank"
+    return f"{noun} {', '.join(map(str, ranks[:MAX_NAMED]))}{more}"
 
 
 def is_failed_exchange(error: BaseException) -> bool:

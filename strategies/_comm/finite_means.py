@@ -40,7 +40,8 @@ class FiniteMeans(Collectives):
 
     def wait_finite(self, pending: PendingSendRecv, sent: Sequence[Tensor]) -> bool:
         """Wait for the neighbors, and tell whether all messages are finite; raise if this rank has sent a NaN."""
-        self._arriving = buffers = list(chain(sent, *pending.receive.values()))
+        buffers = list(chain(sent, *pending.receive.values()))
+        self._arriving = buffers
         self.wait_send_recv(pending)
         if self._are_finite(buffers):
             return True
@@ -50,7 +51,8 @@ class FiniteMeans(Collectives):
 
     def _are_finite(self, buffers: Sequence[Tensor]) -> bool:
         sums = self._sums or to_host([x.sum() for x in buffers])
-        self._arriving = self._sums = ()
+        self._arriving = ()
+        self._sums = ()
         return all(x.isfinite() for x in sums)
 
     def _wait(self, pending: InFlight, read: Sequence[Tensor] = ()) -> Sequence[Tensor]:
@@ -83,10 +85,11 @@ class FiniteMeans(Collectives):
     def error(self, members: Sequence[int], purpose: Purpose, step: int) -> NonFiniteError:
         """Return the error that names these ranks of the group, each with the other ranks of its replica."""
         size = (self._parent or self).num_ranks // self.num_ranks
-        ranks = ", ".join(str(size * i + offset) for i in members for offset in range(size))
+        ranks = [str(size * i + offset) for i in members for offset in range(size)]
+        noun = "ranks" if len(ranks) > 1 else "rank"
         return NonFiniteError(
-            f"The exchange of {place(purpose, step)} would spread a NaN or an infinity from rank"
-            f"{'s' * (',' in ranks)} {ranks or 'unknown'}. Check the data and the hardware there, lower the learning "
+            f"The exchange of {place(purpose, step)} would spread a NaN or an infinity from {noun} "
+            f"{', '.join(ranks) or 'unknown'}. Check the data and the hardware there, lower the learning "
             "rate or add `SkipBadSteps`, and resume from the last checkpoint, which is kept."
         )
 

@@ -116,7 +116,9 @@ def tree(group: dist.ProcessGroup) -> tuple[list[int], range]:
     """Return the parent of this rank, unless it is the root, and its children."""
     rank = group.rank()
     ranks = range(group.size())
-    return [(rank - 1) // FAN_OUT] * (rank > 0), ranks[FAN_OUT * rank + 1 :][:FAN_OUT]
+    parents = [(rank - 1) // FAN_OUT] if rank > 0 else []
+    first_child = FAN_OUT * rank + 1
+    return parents, ranks[first_child : first_child + FAN_OUT]
 
 
 def all_reduce_on_tree(

@@ -1,4 +1,4 @@
-"""Show the common model to the hooks of validation, checkpoints and the end of training."""
+"""Show the averaged model to the hooks of validation, checkpoints and the end of training."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
@@ -16,7 +16,7 @@ from lightning_sgd.strategies._checkpoints.contents import Checkpoint
 from lightning_sgd.strategies._checkpoints.leaves import map_leaves
 from lightning_sgd.strategies._checkpoints.saved_weights import SavedWeights
 from lightning_sgd.strategies._comm.finite_means import has_met_nan
-from lightning_sgd.strategies._core.common_model import CommonModel
+from lightning_sgd.strategies._core.averaged_model import ModelAverage
 from lightning_sgd.strategies._core.method import Family
 from lightning_sgd.strategies._core.traffic_log import PauseTraffic
 from lightning_sgd.strategies._stopping.open_validation import OpenValidation
@@ -26,7 +26,7 @@ from lightning_sgd.strategies._weights.replica_layout import ReplicaLayout
 
 
 class Evaluation:
-    """Keeps the common model in place from the first hook of such a phase to the last.
+    """Keeps the averaged model in place from the first hook of such a phase to the last.
 
     Lightning calls a strategy's hooks after those of the user, at both ends of a phase, so swaps in the two would not
     nest. The phases are wrapped instead.
@@ -38,7 +38,8 @@ class Evaluation:
     def __init__(self, method: Family, layout: ReplicaLayout) -> None:
         self.method = method
         self.layout = layout
-        self.is_active = self._has_warned = False
+        self.is_active = False
+        self._has_warned = False
         self._patches = Patches()
         self._final_traffic = Traffic()
         self._validation: OpenValidation | None = None
@@ -75,44 +76,44 @@ class Evaluation:
         if (traffic := self.method.traffic) is not None:
             _add(traffic, self._final_traffic)
 
-    def swap(self, module: Module, *, to_common: bool) -> None:
-        """Put the common model in place, or this rank's own, for a caller outside of the wrapped phases."""
+    def swap(self, module: Module, *, to_averaged: bool) -> None:
+        """Put the averaged model in place, or this rank's own, for a caller outside of the wrapped phases."""
         self.layout.reshard(module)
-        if self.is_active or (common := self.method.common_model) is None:
+        if self.is_active or (averaged := self.method.averaged_model) is None:
             return
-        if not to_common:
-            common.swap_out()
-        elif self.method.validates_common_model:
+        if not to_averaged:
+            averaged.swap_out()
+        elif self.method.validates_averaged_model:
             with self.method.paused_for_hooks():
-                common.swap_in()
+                averaged.swap_in()
 
-    def common_state(self, module: Module) -> dict[str, Any]:
-        """Return the state dictionary of the common model; after a failure, that of this rank."""
+    def averaged_state(self, module: Module) -> dict[str, Any]:
+        """Return the state dictionary of the averaged model; after a failure, that of this rank."""
         self.layout.reshard(module)
-        if (common := self.method.common_model) is None or self.method.has_failed_rank:
+        if (averaged := self.method.averaged_model) is None or self.method.has_failed_rank:
             return module.state_dict()
         with (
             nullcontext() if self.is_active else self.method.paused_for_hooks(),
-            common.swapped_in(),
+            averaged.swapped_in(),
         ):
-            return common.snapshot(module.state_dict())
+            return averaged.snapshot(module.state_dict())
 
     def own_state(
         self, module: Module, checkpoint: Checkpoint, written: SavedWeights
     ) -> Checkpoint:
-        """Return a checkpoint with this rank's own weights in place of the ``written`` common ones."""
-        common = self._common
+        """Return a checkpoint with this rank's own weights in place of the ``written`` averaged ones."""
+        averaged = self._averaged
         own = {}
-        if common.is_diverged or self.is_active:
+        if averaged.is_diverged or self.is_active:
             # The optimizer's state may belong to the edited weights. A hook that replaces them has undone its edits.
             has_failed = self.method.has_failed_rank
             keeps_edits = written.is_intact
-            reloaded = set() if has_failed else common.find_reloaded()
-            with common.own(keeps_edits=keeps_edits and not has_failed, reloaded=reloaded):
-                own = common.snapshot(module.state_dict())
+            reloaded = set() if has_failed else averaged.find_reloaded()
+            with averaged.own(keeps_edits=keeps_edits and not has_failed, reloaded=reloaded):
+                own = averaged.snapshot(module.state_dict())
         if self.layout.is_sharded and not self.method.has_failed_rank:
             written.gather_copied(checkpoint, own, self.layout.inside)
-        return written.for_rank(checkpoint, own, common.identical)
+        return written.for_rank(checkpoint, own, averaged.identical)
 
     def withholds(self, filepath: object, *, is_updating: bool) -> bool:
         """Tell whether a checkpoint must not replace an earlier one, because a failure has spoiled the weights."""
@@ -134,22 +135,22 @@ class Evaluation:
         """Return to the start of the running validation, for a checkpoint that repeats it; a collective."""
         assert self._validation is not None
         self.layout.reshard(self._module)
-        self._common.restore_edits()
+        self._averaged.restore_edits()
         with self._validation.undone():
             yield
-        self._common.combine_edits()
+        self._averaged.combine_edits()
 
     @property
-    def _common(self) -> CommonModel:
-        assert self.method.common_model is not None
-        return self.method.common_model
+    def _averaged(self) -> ModelAverage:
+        assert self.method.averaged_model is not None
+        return self.method.averaged_model
 
     @contextmanager
     def _active(self) -> Iterator[None]:
         if self.method.step_clock is not None:
             self.method.step_clock.pause()
         self.layout.reshard(self._module)
-        self._common.follow_new_buffers()
+        self._averaged.follow_new_buffers()
         self.is_active = True
         try:
             yield
@@ -161,14 +162,14 @@ class Evaluation:
             self.method.shared_stop.pause(stride, reports=reports)
 
     def _train(self, original: Callable[[], None]) -> None:
-        self._common.is_closed = False  # a finder may have trained before
+        self._averaged.is_closed = False  # a finder may have trained before
         original()
-        if not self._common.is_closed:  # no step was left, so Lightning has called no hook
+        if not self._averaged.is_closed:  # no step was left, so Lightning has called no hook
             self.layout.reshard(self._module)
             self.method.finish_without_steps()
 
     def _validate(self, original: Callable[[], Any]) -> Any:
-        self._pause(PAUSE, reports=self.method.validates_common_model)
+        self._pause(PAUSE, reports=self.method.validates_averaged_model)
         trainer = self._module.trainer
         if starts_persistent_workers(trainer):
             self.method.kept.release()
@@ -180,12 +181,12 @@ class Evaluation:
             self.method.paused_for_hooks(),
             self._active(),
         ):
-            if self.method.validates_common_model:
-                self._common.swap_in()
-                self._common.watch_edits()
+            if self.method.validates_averaged_model:
+                self._averaged.swap_in()
+                self._averaged.watch_edits()
             results = original()
             self.layout.reshard(self._module)
-            self._common.swap_out(keeps_edits=True, reloaded=self._common.find_reloaded())
+            self._averaged.swap_out(keeps_edits=True, reloaded=self._averaged.find_reloaded())
         return results
 
     def _run_start_hooks(self, original: Callable[[], None]) -> None:
@@ -193,12 +194,12 @@ class Evaluation:
             original()
         else:
             self._validation.run_start_hooks(original)
-        self._common.combine_edits()
+        self._averaged.combine_edits()
 
     def _run_end_hooks(self, original: Callable[[], Any]) -> Any:
         self._pause(PAUSE, reports=False)
         self.layout.reshard(self._module)
-        self._common.restore_edits()
+        self._averaged.restore_edits()
         return original()
 
     def _end_training(self, original: Callable[[], None]) -> None:
@@ -209,8 +210,8 @@ class Evaluation:
             if self.method.reloads is not None:  # for a checkpoint after `fit`
                 self.method.reloads.marked = self.method.reloads.peek()
             self.method.prepare_train_end()
-            self._common.swap_in_finally()
-            self._common.watch_edits()
+            self._averaged.swap_in_finally()
+            self._averaged.watch_edits()
             # The final average belongs to no step, so monitors must not see it in their last interval.
             self._final_traffic = traffic - before
             _add(traffic, before - traffic)
@@ -224,20 +225,20 @@ class Evaluation:
         self._pause(PAUSE)
         if self.method.has_failed_rank:
             return original(*args, **kwargs)
-        common = self._common
-        if common.combined_shapes and not self._has_warned:
+        averaged = self._averaged
+        if averaged.combined_shapes and not self._has_warned:
             callbacks = self._module.trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
-            self._has_warned = warn_of_own_averages(callbacks, common.combined_shapes)
+            self._has_warned = warn_of_own_averages(callbacks, averaged.combined_shapes)
         if self.is_active:
             self.layout.reshard(self._module)
-            with common.swapped_in(), common.edits_combined():
+            with averaged.swapped_in(), averaged.edits_combined():
                 return self._detached(original(*args, **kwargs))
-        with self.method.paused_for_hooks(), self._active(), common.swapped_in(keeps_edits=True):
+        with self.method.paused_for_hooks(), self._active(), averaged.swapped_in(keeps_edits=True):
             return self._detached(original(*args, **kwargs))
 
     def _detached(self, checkpoint: Checkpoint) -> Checkpoint:
         """Copy the weights that hooks have added, before they are swapped out."""
-        copy = self._common.copier()
+        copy = self._averaged.copier()
         detached: Checkpoint = map_leaves(
             lambda place, leaf: leaf if place[0] == "optimizer_states" else copy(leaf), checkpoint
         )

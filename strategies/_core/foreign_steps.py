@@ -89,7 +89,8 @@ class ForeignSteps:
     def end_inner_loop(self, replica: OptimizerParameters) -> None:
         """Note a step of the Trainer's own optimizer; all ranks call this together."""
         if replica.stepped_by is SteppedBy.FOREIGN:
-            replica.num_steps = replica.num_since = 0
+            replica.num_steps = 0
+            replica.num_since = 0
             if self._method.reloads is not None:
                 self._method.restart(replica.tensors)
         elif replica.stepped_by is SteppedBy.FOREIGN_EXCHANGED:

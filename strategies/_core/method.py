@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 from lightning_sgd.functional.distributed.traffic import Traffic
 from lightning_sgd.strategies._checkpoints.kept_exchanges import KeptExchanges
 from lightning_sgd.strategies._comm.collectives import Collectives
-from lightning_sgd.strategies._core.common_model import CommonModel
+from lightning_sgd.strategies._core.averaged_model import ModelAverage
 from lightning_sgd.strategies._core.step_clock import StepClock
 from lightning_sgd.strategies._guards.reload_watch import ReloadWatch
 from lightning_sgd.strategies._stopping.preemption import SharedStop
@@ -90,7 +90,7 @@ class Family(Method):
     """What the base classes implement for a family of methods. Collaborators see no more of a strategy than this."""
 
     exchange: Collectives | None = None
-    common_model: CommonModel | None = None
+    averaged_model: ModelAverage | None = None
     reloads: ReloadWatch | None = None
     step_clock: StepClock | None = None
     shared_stop: SharedStop | None = None
@@ -148,7 +148,8 @@ class Family(Method):
     @cached_property
     def logs(self) -> str:
         """The metric keys as the start message names them."""
-        return ", ".join(dict.fromkeys(f"{key.split('/')[0]}/*" for key in self.metric_keys))
+        patterns = [f"{key.split('/')[0]}/*" for key in self.metric_keys]
+        return ", ".join(dict.fromkeys(patterns))  # each one once, in their order
 
     @property
     def has_gradient_state(self) -> bool:
@@ -160,8 +161,8 @@ class Family(Method):
         return False
 
     @property
-    def validates_common_model(self) -> bool:
-        """Whether validation uses the common model, rather than each rank's own."""
+    def validates_averaged_model(self) -> bool:
+        """Whether validation uses the averaged model, rather than each rank's own."""
         return True
 
     def paused_for_hooks(self) -> AbstractContextManager[None]:
@@ -172,7 +173,7 @@ class Family(Method):
         """Prepare all ranks for the hooks of the end of training."""
 
     def finish_without_steps(self) -> None:
-        """Leave the common model on every rank, after a resume with no step left."""
+        """Leave the averaged model on every rank, after a resume with no step left."""
         self.prepare_train_end()
         self.finalize()
 
@@ -185,13 +186,13 @@ class Family(Method):
 
     def mark_diverged(self) -> None:
         """Expect ranks to differ from now on."""
-        if self.common_model is not None:
-            self.common_model.mark_diverged()
+        if self.averaged_model is not None:
+            self.averaged_model.mark_diverged()
 
     def finalize(self) -> None:
-        """Leave the common model on every rank."""
-        if self.common_model is not None:
-            self.common_model.finalize()
+        """Leave the averaged model on every rank."""
+        if self.averaged_model is not None:
+            self.averaged_model.finalize()
 
     @property
     @abstractmethod
@@ -208,8 +209,8 @@ class Family(Method):
             exchange: Connects all ranks, which call this together.
         """
 
-    def start_from_common(self) -> None:
-        """Start all ranks from the shared model, because the checkpoint has no per-rank state for them."""
+    def start_from_average(self) -> None:
+        """Start all ranks from the averaged model, because the checkpoint has no per-rank state for them."""
 
     def start_without_state(self) -> None:
         """Start from each rank's own weights alone, because the checkpoint has another number of optimizers."""

@@ -118,7 +118,7 @@ class RankCheckpoints:
     def save(
         self, rank: Rank, checkpoint: Checkpoint, filepath: CheckpointPath, options: Any | None
     ) -> None:
-        """Write the common model, and under one more key what each rank needs to resume.
+        """Write the averaged model, and under one more key what each rank needs to resume.
 
         A run that fails before its first step overwrites no file, which may be the one it was resuming from.
         """
@@ -239,13 +239,13 @@ class RankCheckpoints:
         path: CheckpointPath,
         weights_only: bool | None,
         *,
-        is_common: bool = False,
+        is_averaged: bool = False,
     ) -> Checkpoint:
-        """Read this rank's part to resume in the same layout; else, or with ``is_common``, the common model."""
+        """Read this rank's part to resume in the same layout; else, or with ``is_averaged``, the averaged model."""
         trainer = attached_trainer(rank.module)
         if weights_only is None and not is_download(path):
             weights_only = default_weights_only(trainer)
-        load = partial(self._load, rank, path, weights_only, is_common=is_common)
+        load = partial(self._load, rank, path, weights_only, is_averaged=is_averaged)
         if trainer is None or not self.is_awaited or trainer.ckpt_path != path:
             return load(ALONE)  # called by the user, possibly on one rank only
         self.is_awaited = False
@@ -260,12 +260,12 @@ class RankCheckpoints:
         weights_only: bool | None,
         readers: Readers,
         *,
-        is_common: bool = False,
+        is_averaged: bool = False,
         resumes: bool = False,
     ) -> Checkpoint:
         trainer = attached_trainer(rank.module)
         layout = rank.layout
-        is_fit = trainer is not None and trainer.state.fn == TrainerFn.FITTING and not is_common
+        is_fit = trainer is not None and trainer.state.fn == TrainerFn.FITTING and not is_averaged
         edited: set[str] = set()
 
         def select(saved: Checkpoint) -> tuple[Checkpoint, Any]:
@@ -338,7 +338,7 @@ class RankCheckpoints:
             edited = [x for name, x in params.items() if found.get(name, name) is None]
             method.reloads.load_state_dict(state.get("reloads", {}), edited)
         if "own" not in state:  # the checkpoint is of another layout
-            method.start_from_common()
+            method.start_from_average()
             return
         method.mark_diverged()
         method.load_own_state(state["own"])

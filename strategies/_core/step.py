@@ -74,7 +74,10 @@ class Step:
         self._hooks = None
         self.judge = None
         self.local_gradients: LocalGradientCheck | None = None
-        self.has_hooks = self.is_updating = self._is_judged = self._has_restarted = False
+        self.has_hooks = False
+        self.is_updating = False
+        self._is_judged = False
+        self._has_restarted = False
 
     def attach(self, trainer: Trainer) -> None:
         """Begin a run, or continue it with other optimizers."""
@@ -181,7 +184,8 @@ class Step:
         self.call(Phase.BEFORE_UPDATE, replica)
         if self.method.reloads is not None and not self._is_judged:
             self._restart(self.method.reloads.before_update(replica, is_quiet=False))
-        self.is_updating = self._is_judged = True
+        self.is_updating = True
+        self._is_judged = True
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]  # torch has no annotations here
     def after_update(self, replica: OptimizerParameters, *, counts: bool = True) -> None:

@@ -78,7 +78,8 @@ class TrafficLog:
         self.method = method
         self.trainer = trainer
         self.is_sharded = is_sharded
-        self.exchange = exchange = method.exchange
+        exchange = method.exchange
+        self.exchange = exchange
         self.size = exchange.inside.num_ranks if exchange and exchange.inside else 1  # of a replica
         self._logged = Traffic()
         self.payload = Payload(Module())
@@ -109,7 +110,10 @@ class TrafficLog:
         ranks = f"{exchange.num_ranks} ranks"
         count = exchange.num_ranks // self.size
         if self.size > 1:
-            ranks += f" in {count} replica{'s' * (count > 1)} of {self.size}{', sharded' * self.is_sharded}"
+            noun = "replicas" if count > 1 else "replica"
+            ranks += f" in {count} {noun} of {self.size}"
+            if self.is_sharded:
+                ranks += ", sharded"
         logs = detail(f"; logs {method.logs} ({logger_names(self.trainer)})")
         what = detail(f"{size} of {method.exchanged} each, ", f"{method.exchanged} " if how else "")
         return f"{ranks}, " + what + (how or "no other replica to exchange with") + logs

@@ -42,7 +42,7 @@ from lightning_sgd.strategies._comm.collectives import Collectives
 from lightning_sgd.strategies._comm.finite_means import FiniteMeans
 from lightning_sgd.strategies._comm.objects import broadcast_value
 from lightning_sgd.strategies._comm.replica_groups import ReplicaGroup
-from lightning_sgd.strategies._core.common_model import CommonModel
+from lightning_sgd.strategies._core.averaged_model import ModelAverage
 from lightning_sgd.strategies._core.direct_steps import DirectSteps
 from lightning_sgd.strategies._core.evaluation import Evaluation
 from lightning_sgd.strategies._core.method import Family
@@ -95,7 +95,8 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
     """Read by the examination before the first step."""
 
     _foreign_arguments = requirements.DDP_ARGUMENTS
-    _has_checkpoint_formats = _overrides_step = False
+    _has_checkpoint_formats = False
+    _overrides_step = False
     _direct_steps: DirectSteps | None = None
 
     def __init__(
@@ -137,7 +138,7 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         self._has_checkpoint_formats = True
 
     @abstractmethod
-    def make_common_model(self) -> CommonModel:
+    def make_averaged_model(self) -> ModelAverage:
         """Create the object that makes one model out of those of all ranks."""
 
     def make_reload_watch(self) -> ReloadWatch | None:
@@ -174,10 +175,10 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         )
         if self.exchange is not None:
             self.exchange.traffic = Traffic()
-        self.common_model = self.make_common_model()
-        self.common_model.kept = self.kept
+        self.averaged_model = self.make_averaged_model()
+        self.averaged_model.kept = self.kept
         if self.exchange is not None and self._timeout:
-            self.common_model.roll_call = self.exchange.make_roll_call(self._timeout)
+            self.averaged_model.roll_call = self.exchange.make_roll_call(self._timeout)
 
     def make_exchange(self) -> Collectives:
         """Create the collectives, and with them process groups."""
@@ -314,9 +315,9 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         if type(self).before_update is not Family.before_update:
             self._phases.join(Phase.UPDATE, lambda replica: self.before_update(replica.optimizer))
         trainable = [tensor for replica in self.replicas for tensor in replica.tensors]
-        assert self.common_model is not None
+        assert self.averaged_model is not None
         # Collectives depend on the hooks, and callbacks may differ by rank. The verification is the barrier.
-        roll_call = self.common_model.roll_call
+        roll_call = self.averaged_model.roll_call
         count = len(user_hooks(self._trainer, STEP_HOOKS))
         if roll_call is not None:
             roll_call.store.add("hooks", count)
@@ -324,7 +325,8 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         self._phases.has_hooks = bool(roll_call.store.add("hooks", 0) if roll_call else count)
         if self.reloads is not None:
             self.reloads.release()
-        self.reloads = self.common_model.reloads = self.make_reload_watch()
+        self.reloads = self.make_reload_watch()
+        self.averaged_model.reloads = self.reloads
         if self.reloads is not None:
             self._phases.join(Phase.BATCH_START, self.reloads.begin_batch)
             self._phases.join(Phase.AFTER_BACKWARD, self.reloads.after_backward)
@@ -395,8 +397,8 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
 
     def _copy_first_buffers(self, *_: object) -> bool:
         """Let all ranks start from one version of the buffers that the first batch fills, such as a codebook."""
-        assert self.common_model is not None
-        self.common_model.copy_buffers()
+        assert self.averaged_model is not None
+        self.averaged_model.copy_buffers()
         return True
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
@@ -444,7 +446,7 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
                 self.take_over(replica)
 
     def _begin_anew(self) -> None:
-        """Continue from the common model with another number of optimizers, as a further ``fit`` would."""
+        """Continue from the averaged model with another number of optimizers, as a further ``fit`` would."""
         kept = (self.shared_stop, self._traffic_log)
         traffic = self.traffic
         num_steps = max(replica.num_steps for replica in self.replicas)
@@ -510,7 +512,12 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
             params: The parameters that were written. Default: all of them.
         """
         held = [x for replica in self.replicas for x in replica.listed]
-        given = held if params is None else [params] if isinstance(params, Tensor) else list(params)
+        if params is None:
+            given = held
+        elif isinstance(params, Tensor):
+            given = [params]
+        else:
+            given = list(params)
         if self.reloads is not None:
             is_known = {*held, *self._module.parameters()}.issuperset(given)
             got = Words("other objects")
@@ -519,15 +526,15 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
             self.reloads.marked += given
 
     def on_validation_start(self) -> None:
-        """Validate the common model."""
-        self._evaluation.swap(self._module, to_common=True)
+        """Validate the averaged model."""
+        self._evaluation.swap(self._module, to_averaged=True)
 
     def on_validation_end(self) -> None:
         """Continue with this rank's own model."""
-        self._evaluation.swap(self._module, to_common=False)
+        self._evaluation.swap(self._module, to_averaged=False)
 
     def on_train_end(self) -> None:
-        """Leave the common model on every rank, and write the end message."""
+        """Leave the averaged model on every rank, and write the end message."""
         requirements.warn_of_unseen_steps(self.replicas, type(self).__name__)
         self._layout.reshard(self._module)
         self.finalize()
@@ -551,7 +558,8 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
     def _tear_down(self) -> None:
         if self.step_clock and self.step_clock.payload:
             self.step_clock.payload.remove()
-        self.step_clock = self._direct_steps = None
+        self.step_clock = None
+        self._direct_steps = None
         self._phases.detach()
         self._evaluation.detach()
         self._grace_period.remove()
@@ -559,8 +567,8 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         self._checkpoints.position.detach()
         if isinstance(self.launcher, ProgressLauncher):
             self.launcher.failure = None
-        if self.common_model is not None:
-            self.common_model.roll_call = None
+        if self.averaged_model is not None:
+            self.averaged_model.roll_call = None
         if self.reloads is not None:
             self.reloads.release()
         for replica in self.replicas:
@@ -593,7 +601,7 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
     def save_checkpoint(
         self, checkpoint: dict[str, Any], filepath: CheckpointPath, storage_options: Any = None
     ) -> None:
-        """Write the common model, and what each rank needs to resume."""
+        """Write the averaged model, and what each rank needs to resume."""
         if preemption.has_lost_ranks(self.launcher, filepath):
             return
         if not self._evaluation.withholds(filepath, is_updating=self._phases.is_updating):
@@ -603,7 +611,7 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
     def load_checkpoint(
         self, checkpoint_path: CheckpointPath, weights_only: bool | None = None
     ) -> dict[str, Any]:
-        """Read this rank's part to resume on the same number of ranks, else the common model."""
+        """Read this rank's part to resume on the same number of ranks, else the averaged model."""
         return self._checkpoints.load(self._rank, checkpoint_path, weights_only)
 
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
@@ -615,8 +623,8 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         self._phases.join(Phase.BATCH_START, self._checkpoints.restore_random_states)
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
-        """Return the state dictionary of the common model; all ranks must call this together."""
-        state = self._evaluation.common_state(self._module)
+        """Return the state dictionary of the averaged model; all ranks must call this together."""
+        state = self._evaluation.averaged_state(self._module)
         self._checkpoints.written = SavedWeights(state)
         return state
 
@@ -681,8 +689,8 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
 
     def close(self) -> None:
         """Restore this rank's own model, and communicate no more."""
-        if self.common_model is not None:
-            self.common_model.close()
+        if self.averaged_model is not None:
+            self.averaged_model.close()
 
     def on_exception(self, exception: BaseException) -> None:
         """Restore this rank's weights, abort the process groups, and report which rank failed."""

@@ -27,7 +27,7 @@ from lightning_sgd.strategies._checkpoints.saved_weights import SavedWeights
 from lightning_sgd.strategies._comm.all_to_all import UNKNOWN, AllToAll
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import checksums, layout
-from lightning_sgd.strategies._core.common_model import CommonModel
+from lightning_sgd.strategies._core.averaged_model import ModelAverage
 from lightning_sgd.strategies._core.unwrapped import UnwrappedStrategy
 from lightning_sgd.strategies._weights.agreement import agree_on_weights
 from lightning_sgd.strategies._weights.buffers import FollowedBuffers, from_bytes, to_bytes
@@ -44,7 +44,7 @@ RULES: Mapping[str, Callable[[Tensor], Tensor]] = {
 """In the median, an entry without any finite value, such as a mask's, keeps its infinity."""
 
 
-class AgreedBuffers(CommonModel):
+class AgreedBuffers(ModelAverage):
     """Buffers on which all ranks agree, beside weights that are equal anyway.
 
     Args:
@@ -183,7 +183,7 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
     """
 
     exchange: AllToAll | None
-    common_model: AgreedBuffers | None
+    averaged_model: AgreedBuffers | None
 
     exchanged = "gradients"
     sends_messages = True
@@ -227,7 +227,7 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
         else:
             super().setup(trainer)
 
-    def make_common_model(self) -> AgreedBuffers:
+    def make_averaged_model(self) -> AgreedBuffers:
         """Create the buffers on which all ranks agree; weights are equal anyway."""
         rule = self.buffer_rule
         buffers = FollowedBuffers(self._module, by_kind=rule == "auto")
@@ -250,16 +250,16 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
     @property
     def can_exchange(self) -> bool:
         """Whether all ranks are in training together."""
-        is_open = self.common_model is not None and not self.common_model.is_closed
+        is_open = self.averaged_model is not None and not self.averaged_model.is_closed
         return self.exchange is not None and is_open and not self.has_failed_rank
 
     def agree(self) -> None:
         """Compare the weights of all ranks, and give those of the majority to the others."""
-        if self.can_exchange and self.exchange is not None and self.common_model is not None:
+        if self.can_exchange and self.exchange is not None and self.averaged_model is not None:
             diverged = agree_on_weights(
                 self.exchange, self._module, self.equal_optimizers, self.num_replica_steps
             )
-            self.common_model.named_ranks.update(diverged)
+            self.averaged_model.named_ranks.update(diverged)
 
     @contextmanager
     def paused_for_hooks(self) -> Iterator[None]:
@@ -296,9 +296,9 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
         self, state: Mapping[str, Any], exchange: Collectives
     ) -> Mapping[str, Any]:
         """Replace the buffers of a state dictionary by agreed ones; weights are equal on all ranks."""
-        common = self.common_model
-        names = [] if common is None else [name for name in common.buffers() if name in state]
-        if common is None or not names:
+        averaged = self.averaged_model
+        names = [] if averaged is None else [name for name in averaged.buffers() if name in state]
+        if averaged is None or not names:
             return state
-        agreed = common.agree({name: state[name] for name in names})
+        agreed = averaged.agree({name: state[name] for name in names})
         return {**state, **{name: agreed.get(state[name], state[name]) for name in names}}

@@ -177,7 +177,8 @@ class GradientReplica(OptimizerParameters):
         """
         if (columns := into) is None:
             # Reused, because fresh memory of this size would cost as much as copying it.
-            columns = self._columns = _like(parts, self._columns)
+            columns = _like(parts, self._columns)
+            self._columns = columns
         metadata = exchange.all_to_all(
             dict(enumerate(parts)),
             dict(enumerate(columns)),

@@ -42,7 +42,8 @@ class FewBitsCheck:
         self._lengths = [0.0] * 5
         self._squares = 0.0
         self._largest_lr = 1e-30
-        self._trail = self._num_returns = np.zeros(1, np.float32)
+        self._trail = np.zeros(1, np.float32)
+        self._num_returns = self._trail
 
     def sample(self, own: FlatBuffers, origin: FlatBuffers, lr: object) -> list[Tensor]:
         """Return the arguments of :meth:`judge`, on the device."""

@@ -144,15 +144,18 @@ class SharedUpdateCheck:
         self._before = None
         has_communicated, *moved = exchange.anywhere(mine, step)
         self._num_left -= 1
-        if not (params := list(compress(params, moved))):
+        params = list(compress(params, moved))
+        if not params:
             return
         self._num_left = 0
         counts = self._counts
         if not has_communicated:
             return
         gradients = [x.new_zeros(1) if x.grad is None else x.grad for x in params]
-        pairs = zip(self._are_equal(params, step), self._are_equal(gradients, step), strict=True)
-        shared = compress(params, (weights and not gradient for weights, gradient in pairs))
+        equal_weights = self._are_equal(params, step)
+        equal_gradients = self._are_equal(gradients, step)
+        rows = zip(params, equal_weights, equal_gradients, strict=True)
+        shared = [x for x, is_equal, has_equal_grad in rows if is_equal and not has_equal_grad]
         half = sum(x.numel() for x in params) / 2
         if sum(x.numel() for x in shared) <= half:
             return

@@ -155,7 +155,8 @@ class History:
         is_return = self.is_return(key, trace, is_new_batch=is_new_batch)
         self.has_returned = self.has_returned or is_return
         self.is_back = False
-        self.previous = key if is_new_batch or is_return else self.previous
+        if is_new_batch or is_return:
+            self.previous = key
         self.remember(key)
 
     def is_return(self, key: int, trace: list[Tensor], *, is_new_batch: bool) -> bool:

@@ -75,7 +75,9 @@ class ReloadWatch:
         self._is_alone = exchange is None or exchange.peers.num_ranks == 1
         self._removers: list[Callable[[], None]] = []
         self._checksums = LineChecksums()
-        self._was_written = self._had_load = self._is_new_batch = False
+        self._was_written = False
+        self._had_load = False
+        self._is_new_batch = False
         self.load_state_dict(_EARLIER.get(module, {}))
         for replica in replicas:
             replica.on_change.append(self._follow)
@@ -175,7 +177,7 @@ class ReloadWatch:
         # A write in every step must not make the host wait in every step.
         is_due = self._had_load or (is_written and not self._was_written)
         if all(x.is_cpu for x in self._trace):
-            is_due |= len(trace) < 3 or not int(trace[0]) != int(trace[1]) == int(trace[-1])
+            is_due |= not _shows_only_a_step(trace)
         if is_due or len(self._unread) >= MAX_UNREAD:
             self._read()
         self._was_written = is_written
@@ -237,45 +239,53 @@ class ReloadWatch:
         marked: Sequence[Tensor] = (),
         new: dict[Tensor, bool] | None = None,
         *,
-        is_over_common: bool = False,
+        is_over_averaged: bool = False,
         is_quiet: bool = False,
     ) -> list[Tensor]:
-        exchange = self._exchange
         roll_call = self._roll_call
-        new = new if new and any(new.values()) else {}
+        if new is None or not any(new.values()):
+            new = {}
         # Equal replicas stay equal under any edit, such as that of Lookahead.
-        if (
-            new
-            and not is_over_common
-            and (self._is_alone or all(x.is_shared for x in self._replicas))
-        ):
+        are_equal = self._is_alone or all(x.is_shared for x in self._replicas)
+        if new and are_equal and not is_over_averaged:
             self._warn(not (is_back or marked))
             new = {}
         if not (is_back or marked or new):
             if roll_call is not None:
                 roll_call.pass_step(is_quiet=is_quiet)
             return []
-        if roll_call is not None and (absent := roll_call.find_absent()):
+        absent = [] if roll_call is None else roll_call.find_absent()
+        if absent:
             if marked:
                 warn_no_effect(f"`mark_loaded` has no effect: ranks {absent} did not call it.")
             return []  # what only some ranks do stays with them, as under DDP
         trained = self._trained
         found = self._everywhere(trained if is_back else marked)
         loaded = self._everywhere(new) - found
-        same = [x for x in trained if x in loaded]
-        if same and exchange is not None:
-            step = self._replicas[0].num_steps
-            own = self._history.recent["own"]
-            rows = self._rows()
-            were_equal = exchange.peers.equal([fingerprint([own[rows[x]]]) for x in same], step)
-            loaded -= set(differing := exchange.differing(same, step))
-            telling = loaded if is_over_common else loaded - set(compress(same, were_equal))
-            flags = [any(map(new.get, each)) for each in (telling, differing)]
-            is_shown, is_refuted = exchange.anywhere(flags, step)
-            if is_refuted or not is_shown:
-                self._warn(any(map(new.get, loaded)))
-                loaded = set()
-        return [x for x in trained if x in found or x in loaded]
+        found |= self._confirmed(loaded, new, is_over_averaged=is_over_averaged)
+        return [x for x in trained if x in found]
+
+    def _confirmed(
+        self, loaded: set[Tensor], new: dict[Tensor, bool], *, is_over_averaged: bool
+    ) -> set[Tensor]:
+        """Return the tensors that all ranks have written, if they now agree in a way that only a load explains."""
+        exchange = self._exchange
+        written = [x for x in self._trained if x in loaded]
+        if not written or exchange is None:
+            return loaded
+        step = self._replicas[0].num_steps
+        own = self._history.recent["own"]
+        rows = self._rows()
+        were_equal = exchange.peers.equal([fingerprint([own[rows[x]]]) for x in written], step)
+        differing = exchange.differing(written, step)
+        equal = loaded - set(differing)
+        telling = equal if is_over_averaged else equal - set(compress(written, were_equal))
+        flags = [any(map(new.get, telling)), any(map(new.get, differing))]
+        is_shown, is_refuted = exchange.anywhere(flags, step)
+        if is_refuted or not is_shown:
+            self._warn(any(map(new.get, equal)))
+            return set()
+        return equal
 
     def _warn(self, is_uncertain: bool) -> None:
         if is_uncertain and (step := self._replicas[0].num_steps) > self._warns_after:
@@ -297,7 +307,7 @@ class ReloadWatch:
     # Validation and checkpoints.
 
     def note(self, kind: Literal["own", "common"]) -> None:
-        """Sample this rank's own weights before they are replaced, or the common model in their place."""
+        """Sample this rank's own weights before they are replaced, or the averaged model in their place."""
         history = self._history
         if kind == "own" and kind in history.recent:
             return
@@ -308,15 +318,15 @@ class ReloadWatch:
         if kind == "common":
             self._placed = rows, len(history.loaded), len(self.marked)
 
-    def over_common(self) -> list[Tensor]:
-        """Judge what hooks have written over the common model."""
+    def over_averaged(self) -> list[Tensor]:
+        """Judge what hooks have written over the averaged model."""
         history = self._history
         key, rows = self._now()
         placed, num_loaded, num_marked = self._placed
         is_back = history.seen.get(key, math.inf) <= history.seen.get(history.previous or 0, -1)
         history.is_back = is_back and not rows.equal(placed)
         new = self._new(history.loaded[num_loaded:], rows, [placed])
-        return self._agree(history.is_back, self.marked[num_marked:], new, is_over_common=True)
+        return self._agree(history.is_back, self.marked[num_marked:], new, is_over_averaged=True)
 
     def release(self) -> None:
         """Let go of the ranks, the hooks, and the views, which would keep the memory of the weights on a device."""
@@ -325,7 +335,8 @@ class ReloadWatch:
                 self._read()
             state = self._history.state_dict() | self._positions()
             _EARLIER[self._module] = {key: state[key] for key in ("seen", "offset", "groups")}
-        self._exchange = self._roll_call = None
+        self._exchange = None
+        self._roll_call = None
         self._checksums = LineChecksums()
         self._is_alone = True
         self._samplers = [Sampler(each.params) for each in self._samplers]
@@ -364,3 +375,11 @@ class ReloadWatch:
                 edited = []  # a hook has only put the trained weights back in place
             trained = set(self._trained)
             self.marked += trained - self._everywhere(trained.difference(edited))
+
+
+def _shows_only_a_step(trace: Sequence[Tensor]) -> bool:
+    """Return whether checksums show that the last update has moved a weight, and that nothing has since."""
+    if len(trace) < 3:
+        return False
+    before, after, now = map(int, (trace[0], trace[1], trace[-1]))
+    return before != after and after == now

@@ -82,7 +82,8 @@ class SharedStop:
     ) -> None:
         self.trainer = trainer
         self.exchange = exchange
-        self.is_agreed = self._was_requeued = False
+        self.is_agreed = False
+        self._was_requeued = False
         self._signals = signals
         self._notes = signals.notes
         self._rewind = rewind

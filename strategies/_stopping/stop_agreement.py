@@ -52,9 +52,11 @@ class StopAgreement:
         self._num_requests = 0
         self._changed = Condition()
         self._is_closed = False
-        self._position = self._waits_at = 0  # `_waits_at` is 0 while this rank runs
+        self._position = 0
+        self._waits_at = 0  # 0 while this rank runs
         # The last positions at which data without a length have ended: here, and on any rank.
-        self._own_end = self._latest_end = 0
+        self._own_end = 0
+        self._latest_end = 0
         self.advance(STEP)
         # A connection of its own, so that the rank's requests do not queue behind those of the thread.
         self._store: Any = exchange.store.clone()  # type: ignore[attr-defined]  # not in torch's stubs
@@ -180,7 +182,10 @@ class Pace:
         """Report the intervals that have passed, and a pause, or a rank that trains on would wait until the timeout."""
         if self._interval:
             num_due, self.num_steps = divmod(self.num_steps, self._interval)
-            for kind in [False] * num_due + [True] * is_pausing:
+            kinds = [False] * num_due
+            if is_pausing:
+                kinds.append(True)
+            for kind in kinds:
                 self.wait(step)
                 ranks = torch.full((2,), -1, device="cpu")  # one that trains, and one that pauses
                 ranks[int(kind)] = self._exchange.rank
@@ -188,8 +193,12 @@ class Pace:
 
     def wait(self, step: int, *, if_due: bool = False) -> None:
         """Wait for the last reports; raise if a rank has left the training, and so will not report again."""
-        if self._pending is not None and self.num_steps >= if_due * (self._interval or 0):
-            kind, receive = self._pending
-            self._pending = None
-            if (peer := receive()[not kind]) >= 0:
-                raise_stray(self._exchange, peer, place(Purpose.STATE, step))
+        is_early = if_due and self.num_steps < (self._interval or 0)
+        if self._pending is None or is_early:
+            return
+        is_pausing, receive = self._pending
+        self._pending = None
+        training, pausing = receive()
+        stray = training if is_pausing else pausing
+        if stray >= 0:
+            raise_stray(self._exchange, stray, place(Purpose.STATE, step))

@@ -36,8 +36,8 @@ MAX_BUCKETS = 16
 """The last bucket cannot overlap, and more than these would gain little. Each takes one bit of the metadata."""
 
 FREE_REPEATS = 2
-REPEATED_SHARE = 0.1
-"""A rank sends nothing early any more once it has sent buckets again in more than so many steps and this share."""
+REPEATED_FRACTION = 0.1
+"""A rank sends nothing early any more once it has sent buckets again in more than so many steps and this fraction."""
 
 Prepare: TypeAlias = Callable[[Tensor, int], None]
 """Turns a bucket of the gradient, given with the position of its first number, in place into what is sent."""
@@ -67,7 +67,8 @@ class BucketScatter:
     def __init__(self, replica: GradientReplica, exchange: AllToAll) -> None:
         self.replica = replica
         self.exchange = exchange
-        self.gradients = gradients = replica.gradients
+        gradients = replica.gradients
+        self.gradients = gradients
         row = torch.zeros_like(gradients.rows[0])
         self._views = gradients.views(row)
         self._sent = gradients.pieces(row)
@@ -188,8 +189,10 @@ class BucketScatter:
 
     def _count_step(self, *, is_repeated: bool) -> None:
         self._num_steps += 1
-        self._num_repeats += is_repeated
-        if is_repeated and self._num_repeats > FREE_REPEATS + REPEATED_SHARE * self._num_steps:
+        if not is_repeated:
+            return
+        self._num_repeats += 1
+        if self._num_repeats > FREE_REPEATS + REPEATED_FRACTION * self._num_steps:
             self._sends_early = False
             warn_at_user_line(
                 f"In {self._num_repeats} of {self._num_steps} steps, gradients of rank {self.exchange.rank} changed "

@@ -6,7 +6,7 @@ import copy
 import math
 import socket
 from collections.abc import Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import asdict, replace
 from datetime import timedelta
 from functools import partial
@@ -254,17 +254,17 @@ class ByzantineStrategy(GradientAggregationStrategy):
         return str(self._describe())
 
     def _describe(self) -> MessageLike:
-        units = {
-            "rank": "",
-            "micro_batch": ", one per micro-batch",
-            "both": ", one per micro-batch",
-        }
-        beta = self.momenta.beta
-        momentum = f" with momentum {beta}" if beta else ""
+        how = ""
+        if self.workers != "rank":
+            how += ", one per micro-batch"
+        if self.momenta.beta:
+            how += f" with momentum {self.momenta.beta}"
+        how += f" by {self.rule!r}"
+        if self.is_gathered:
+            how += " on every rank"
+        if self.audit_every:
+            how += f", audited every {self.audit_every} steps"
         attack = f", simulated attack by {self.byzantine_ranks}" if self.attack else ""
-        audit = f", audited every {self.audit_every} steps" if self.audit_every else ""
-        where = " on every rank" if self.is_gathered else ""
-        how = f"{units[self.workers]}{momentum} by {self.rule!r}{where}{audit}"
         return "combined" + detail(how, f" by {type(self.rule).__name__}") + attack
 
     @property
@@ -296,9 +296,12 @@ class ByzantineStrategy(GradientAggregationStrategy):
 
     def choose(self, checkpoint: Mapping[str, Any] | None) -> None:
         """Choose the rule for this number of workers, or continue with that of a checkpoint."""
-        choice = self._arguments if checkpoint is None else self._arguments.continued(checkpoint)
+        choice = self._arguments
+        if checkpoint is not None:
+            choice = choice.continued(checkpoint)
         if self.is_gathered:  # each further liar multiplies the digests by the number of ranks
-            choice = replace(choice, max_faults=1 if can_agree(self.world_size, 1) else 0)
+            max_faults = 1 if can_agree(self.world_size, 1) else 0
+            choice = replace(choice, max_faults=max_faults)
         self._choice = choice
         self.rule = choice.make_rule(self.num_workers)
 
@@ -314,12 +317,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
         """Check that the rule supports this number of workers, and create one per optimizer."""
         self._overlapped = self._make_overlap()
         super().begin()
-        unit = (
-            ("ranks" if self._layout.inside is None else "replicas")
-            if self.workers == "rank"
-            else "micro-batches"
-        )
-        refuse_too_few(self.rule, self.num_workers, unit)
+        refuse_too_few(self.rule, self.num_workers, self._kind_of_workers)
         if self._exceeds_theory and self.is_global_zero:
             warn_outside_intended_use(
                 f"{self.rule.num_byzantine} of {self.num_workers} workers may be faulty. The guarantees of the "
@@ -340,8 +338,20 @@ class ByzantineStrategy(GradientAggregationStrategy):
         self.faults = FaultLog(f, self.momenta.beta, self._gather_places(), self.has_scaler)
         self._drop_warnings = DroppedGradients(self.faults)
         self.simulated_attack = self._make_attack()
-        peers = None if self.is_gathered or self.num_replicas == 1 else self._peers
-        self.audit = None if peers is None else ShardAudit(peers)
+        self.audit = self._make_audit()
+
+    @property
+    def _kind_of_workers(self) -> str:
+        if self.workers != "rank":
+            return "micro-batches"
+        if self._layout.inside is None:
+            return "ranks"
+        return "replicas"
+
+    def _make_audit(self) -> ShardAudit | None:
+        if self.is_gathered or self.num_replicas == 1 or self._peers is None:
+            return None
+        return ShardAudit(self._peers)
 
     @property
     def _exceeds_theory(self) -> bool:
@@ -359,9 +369,14 @@ class ByzantineStrategy(GradientAggregationStrategy):
             return []
         size = self._replica_size
         rank = self.global_rank
-        unit = "rank" if size == 1 else "replica"
-        where = self.root_device if size == 1 else f"ranks {rank} to {rank + size - 1}"
-        hosts = self.exchange.gather_texts(f"{socket.gethostname()} ({where})", limit=300)[::size]
+        if size == 1:
+            unit = "rank"
+            where = str(self.root_device)
+        else:
+            unit = "replica"
+            where = f"ranks {rank} to {rank + size - 1}"
+        texts = self.exchange.gather_texts(f"{socket.gethostname()} ({where})", limit=300)
+        hosts = texts[::size]  # the first rank speaks for its replica
         return [f"{unit} {index} on host {printable(host)}" for index, host in enumerate(hosts)]
 
     @property
@@ -442,7 +457,9 @@ class ByzantineStrategy(GradientAggregationStrategy):
 
     def optimizer_step(self, *args: Any, **kwargs: Any) -> Any:
         """Take a step, whose closure makes the last backward pass of those that are accumulated."""
-        with nullcontext() if self._overlapped is None else self._overlapped.step():
+        if self._overlapped is None:
+            return super().optimizer_step(*args, **kwargs)
+        with self._overlapped.step():
             return super().optimizer_step(*args, **kwargs)
 
     def step_group(self, optimizer: Optimizer) -> StepGroup:
@@ -454,15 +471,19 @@ class ByzantineStrategy(GradientAggregationStrategy):
         super().pre_backward(closure_loss)
         if self._overlapped is not None and self._overlapped.is_stepping:
             (replica,) = self.replicas
-            if (buckets := self._overlapped.buckets_of(replica)) is not None:
+            buckets = self._overlapped.buckets_of(replica)
+            if buckets is not None:
                 buckets.watch(closure_loss, self.prepare_early(replica))
 
     def scatter(
         self, replica: GradientReplica, exchange: AllToAll, rows: Tensor
     ) -> tuple[Tensor, list[list[int]]]:
         """Send what has not left during the backward pass."""
-        buckets = None if self._overlapped is None else self._overlapped.buckets_of(replica)
-        return super().scatter(replica, exchange, rows) if buckets is None else buckets.finish(rows)
+        if self._overlapped is not None:
+            buckets = self._overlapped.buckets_of(replica)
+            if buckets is not None:
+                return buckets.finish(rows)
+        return super().scatter(replica, exchange, rows)
 
     @property
     def min_users(self) -> int:
@@ -494,9 +515,9 @@ class ByzantineStrategy(GradientAggregationStrategy):
         self.momenta.carry_over(replica, before)
         sharded = self._sharded[replica.index]
         sharded.previous = moved(sharded.previous)
-        if isinstance(attack := self.attack, Mimic):
-            attack.mean = moved(attack.mean)
-            attack.direction = moved(attack.direction)
+        if isinstance(self.attack, Mimic):
+            self.attack.mean = moved(self.attack.mean)
+            self.attack.direction = moved(self.attack.direction)
 
     def before_update(self, optimizer: Optimizer) -> None:
         """Keep a batch that is not finite out of the weights and the running statistics."""
@@ -527,7 +548,8 @@ class ByzantineStrategy(GradientAggregationStrategy):
     def prepare(self, replica: GradientReplica, rows: Tensor) -> Tensor:
         """Return the momentum of each worker instead of its gradient, or what an attacker sends."""
         # Before the attack: an attacker replaces what the worker would have sent.
-        rows = self.momenta.update(replica, rows) if self.momenta.beta else rows
+        if self.momenta.beta:
+            rows = self.momenta.update(replica, rows)
         if self.simulated_attack is None:
             return rows
         return self.simulated_attack.on_sender(
@@ -542,9 +564,10 @@ class ByzantineStrategy(GradientAggregationStrategy):
 
     def _combine(self, replica: GradientReplica, rows: Tensor) -> tuple[Tensor | None, list[bool]]:
         if not isinstance(self.exchange, AgreedRows):
-            # An audit reads the rows again, after the exchange may have overwritten them.
-            is_kept = self._is_audited(replica) and replica.gradients.num_buckets > 1
-            return super()._combine(replica, rows.clone() if is_kept else rows)
+            if self._is_audited(replica) and replica.gradients.num_buckets > 1:
+                # An audit reads the rows again, after the exchange may have overwritten them.
+                rows = rows.clone()
+            return super()._combine(replica, rows)
         columns, masks, absent = replica.gather_whole(self.exchange, rows[0])
         used = (masks.sum(dim=0) >= self.min_users).tolist()
         return self.aggregate(replica, columns, absent), used
@@ -562,8 +585,9 @@ class ByzantineStrategy(GradientAggregationStrategy):
         plan = sharded.decide(columns, absent, previous, self._sums, replica.num_steps, curable)
         self.faults.num_byzantine = max(self.faults.num_byzantine, sharded.rule.num_byzantine)
         overflows = sharded.overflows(curable) if isinstance(plan, NoResult) else []
-        if found := self.faults.note(sharded.report, replica.index, overflows):
-            self._name_suspects(was_dropped=found <= {*sharded.report.dropped})
+        faulty = self.faults.note(sharded.report, replica.index, overflows)
+        if faulty:
+            self._name_suspects(was_dropped=faulty.issubset(sharded.report.dropped))
         if isinstance(plan, NoResult):
             if self.has_scaler and (overflows or not plan.faulty):
                 self._note_skip(sharded.report, overflows, replica.num_steps)
@@ -584,7 +608,8 @@ class ByzantineStrategy(GradientAggregationStrategy):
 
     def _note_skip(self, report: StepReport, overflows: list[int], step: int) -> None:
         self._drop_warnings.note_skip(step, self._loss_scale())
-        if earlier := self.faults.note_overflow(report, overflows, self._loss_scale()):
+        earlier = self.faults.note_overflow(report, overflows, self._loss_scale())
+        if earlier:
             # Small gradients would underflow for the thousands of steps that the scale needs to grow back.
             self.precision_plugin.scaler.update(earlier)  # type: ignore[attr-defined]  # of MixedPrecision
             self._name_suspects()
@@ -597,15 +622,16 @@ class ByzantineStrategy(GradientAggregationStrategy):
 
     def _distrust_suspects(self) -> None:
         """Take no buffer from the ranks of a replica that looks faulty; a single replica names micro-batches."""
-        if self.common_model is None or self.num_replicas == 1:
+        if self.averaged_model is None or self.num_replicas == 1:
             return
         size = self._replica_size
         for replica in self.faults.suspects():
-            self.common_model.named_ranks.update(range(replica * size, (replica + 1) * size))
+            self.averaged_model.named_ranks.update(range(replica * size, (replica + 1) * size))
 
     def _shard_of(self, peer: int) -> int:
         """Return the index of the shard that this rank's counterpart in a replica combines."""
-        return self.global_rank % self._replica_size * self.num_replicas + peer
+        rank_in_replica = self.global_rank % self._replica_size
+        return rank_in_replica * self.num_replicas + peer
 
     @property
     def _epoch_in_steps(self) -> float:
@@ -635,10 +661,11 @@ class ByzantineStrategy(GradientAggregationStrategy):
             # By the step and not by a counter: a resumed run audits the same pairs.
             number = (step + 1) // self.audit_every - 1
             again = partial(self._recompute, replica)
-            slices = replica.own_slice(rows), replica.own_slice(result)
-            result = replica.join(
-                self.audit(number, *slices, again, step, replica.gradients.num_buckets)
-            )
+            own_rows = replica.own_slice(rows)
+            own_result = replica.own_slice(result)
+            num_buckets = replica.gradients.num_buckets
+            audited = self.audit(number, own_rows, own_result, again, step, num_buckets)
+            result = replica.join(audited)
             self.agree()
         sharded.remember(result)
         return result
@@ -665,9 +692,11 @@ class ByzantineStrategy(GradientAggregationStrategy):
             group: Process group; by default of all ranks.
             reduce_op: ``mean`` or ``sum``; others are reduced as in DDP.
         """
-        is_robust = self.robust_metrics and self.world_size > 1
-        usual = RobustReduce(group).reduce(tensor, reduce_op) if is_robust else None
-        return super().reduce(tensor, group, reduce_op) if usual is None else usual
+        if self.robust_metrics and self.world_size > 1:
+            robust = RobustReduce(group).reduce(tensor, reduce_op)
+            if robust is not None:
+                return robust
+        return super().reduce(tensor, group, reduce_op)
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:  # noqa: A002  # as in the base
         """Decide by majority if metrics are robust; else as DDP does."""
@@ -679,7 +708,8 @@ class ByzantineStrategy(GradientAggregationStrategy):
 
     @property
     def _saved_copies(self) -> tuple[int, int]:
-        return 0, self.num_replicas if self.momenta.beta else 0
+        num_momenta = self.num_replicas if self.momenta.beta else 0
+        return 0, num_momenta
 
     def own_state(self) -> dict[str, Any]:
         """Return the momentum of this rank's workers."""
@@ -694,7 +724,9 @@ class ByzantineStrategy(GradientAggregationStrategy):
         state: dict[str, Any] = {"rules": [sharded.state_dict() for sharded in self._sharded]}
         state["rule_choice"] = self._choice.state_dict()
         state["faults"] = asdict(self.faults.evidence)
-        return state if self.attack is None else {**state, "attack": self.attack.state_dict()}
+        if self.attack is not None:
+            state["attack"] = self.attack.state_dict()
+        return state
 
     def load_shared_state(self, state: dict[str, Any]) -> None:
         """Restore :meth:`shared_state`."""

@@ -54,7 +54,9 @@ class FaultLog:
 
     def may_overflow(self, num_workers: int) -> list[int]:
         """List the workers whose non-finite gradients a lower loss scale may cure."""
-        names = self.names(range(num_workers), num_workers) if self._has_scaler else []
+        if not self._has_scaler:
+            return []
+        names = self.names(range(num_workers), num_workers)
         return [worker for worker, name in enumerate(names) if name not in self.evidence.incurable]
 
     def note(self, report: StepReport, optimizer: int, overflows: Collection[int]) -> set[int]:
@@ -64,7 +66,9 @@ class FaultLog:
         norms = [math.nan if w in report.faulty else x for w, x in enumerate(report.norms)]
         huge = find_huge(norms, self.evidence.norms.setdefault(str(optimizer), []), self.beta)
         # What happens to most workers has its cause in the weights, or in the loss scale.
-        found = {*huge, *report.faulty} - {*overflows} if report.is_mostly_finite else set()
+        if not report.is_mostly_finite:
+            return set()
+        found = {*huge, *report.faulty} - set(overflows)
         for worker in sorted(found):
             kind = "huge" if math.isfinite(report.norms[worker]) else "non-finite"
             self._count(kind, names[worker], report.step or 0)
@@ -73,17 +77,22 @@ class FaultLog:
     def note_overflow(self, report: StepReport, overflows: Collection[int], scale: float) -> float:
         """Follow a skipped step. If the loss scale has fallen in vain, return its earlier value, and otherwise 0."""
         before, self.evidence.streaks = self.evidence.streaks, {}
+        if not report.is_mostly_finite:
+            return 0.0
         restored = 0.0
-        names = self.names(overflows, report.num_workers) if report.is_mostly_finite else []
-        for name in dict.fromkeys(names):
+        for name in dict.fromkeys(self.names(overflows, report.num_workers)):
             streak = before.get(name, [])
-            # If the scale has grown again, it did cure the last overflow.
-            streak = streak if streak and scale < streak[-1][1] else []
-            self.evidence.streaks[name] = streak = [*streak, [report.step or 0, scale]]
+            has_fallen = bool(streak) and scale < streak[-1][1]
+            if not has_fallen:
+                # If the scale has grown again, it did cure the last overflow.
+                streak = []
+            streak = [*streak, [report.step or 0, scale]]
+            self.evidence.streaks[name] = streak
+            first_scale = streak[0][1]
             # An honest worker may have a far larger loss than the others, so the fall alone is no evidence.
-            if scale <= 1 and streak[0][1] > HUGE * scale:
+            if scale <= 1 and first_scale > HUGE * scale:
                 self.evidence.incurable.append(name)
-                restored = max(restored, streak[0][1])
+                restored = max(restored, first_scale)
                 for step, _ in streak:
                     self._count("non-finite", name, int(step))
         return restored
@@ -92,7 +101,9 @@ class FaultLog:
         seen = self.evidence.events.setdefault(kind, {})
         count, first, last = seen.get(name, (0, step, None))
         # One batch may spoil the gradients of several optimizers.
-        seen[name] = [count + (step != last), min(first, step), step]
+        if step != last:
+            count += 1
+        seen[name] = [count, min(first, step), step]
 
     def suspects(self) -> dict[int, str]:
         """Return the record of each replica or micro-batch that has too many faults of one kind for chance."""
@@ -105,11 +116,13 @@ class FaultLog:
         return {unit: self._record(names[unit]) for unit in found}
 
     def _record(self, name: str) -> str:
-        return ", and ".join(
-            f"{kind} in {seen[name][0]} step{'s' * (seen[name][0] > 1)}, first in step {seen[name][1]}"
-            for kind, seen in self.evidence.events.items()
-            if name in seen
-        )
+        records = []
+        for kind, seen in self.evidence.events.items():
+            if name in seen:
+                count, first, _ = seen[name]
+                steps = "steps" if count > 1 else "step"
+                records.append(f"{kind} in {count} {steps}, first in step {first}")
+        return ", and ".join(records)
 
     def _sentence(self, name: str) -> str:
         return f" The gradient of {name} was {self._record(name)}."
@@ -138,9 +151,11 @@ class FaultLog:
 
     def findings(self) -> list[Finding]:
         """Return a warning for each suspect, or else that the faults were rare, if there were any."""
-        if suspects := self.suspects():
+        suspects = self.suspects()
+        if suspects:
             return [self._accuse(unit) for unit in suspects]
-        if not (records := self.latest()):
+        records = self.latest()
+        if not records:
             return []
         if len(records) == 1:
             summary = f"faults were too rare to tell a faulty worker from a bad batch.{records[0]}"

@@ -43,7 +43,8 @@ class RobustReduce:
 
     def decide(self, decision: bool, device: torch.device) -> bool:
         """Return the decision of the majority."""
-        return is_majority(self._gather(torch.tensor(int(decision), device=device)).bool().tolist())
+        votes = self._gather(torch.tensor(int(decision), device=device))
+        return is_majority(votes.bool().tolist())
 
     def _gather(self, tensor: Tensor) -> Tensor:
         return gather(tensor, dist.get_world_size(self.group), self.group)

@@ -27,7 +27,9 @@ def pair(number: int, num_ranks: int) -> tuple[int, int]:
         [(0, 1), (1, 2), (2, 0), (0, 2), (1, 0), (2, 1)]
     """
     owner = number % num_ranks
-    return owner, (owner + 1 + number // num_ranks % (num_ranks - 1)) % num_ranks
+    distance = 1 + number // num_ranks % (num_ranks - 1)
+    auditor = (owner + distance) % num_ranks
+    return owner, auditor
 
 
 Recompute: TypeAlias = Callable[[int, Tensor], Tensor]
@@ -84,13 +86,15 @@ class ShardAudit:
         again: Callable[[Tensor], Tensor],
         step: int,
     ) -> bool:
-        is_mine = self.exchange.rank == auditor
-        columns = mine.new_empty((self.exchange.num_ranks, *mine.shape)) if is_mine else mine[:0]
-        receive = dict(enumerate(columns)) if is_mine else {}
+        if self.exchange.rank != auditor:
+            self.exchange.all_to_all({auditor: mine}, {}, [], Purpose.AUDIT, step)
+            return True
+        columns = mine.new_empty((self.exchange.num_ranks, *mine.shape))
+        receive = dict(enumerate(columns))
         self.exchange.all_to_all({auditor: mine}, receive, [], Purpose.AUDIT, step)
         # By bits: the same operations on the same rows give the same result, and a tolerance would leave room for a
         # liar.
-        return not is_mine or _hash(again(columns.flatten(0, 1))) == _hash(shard)
+        return _hash(again(columns.flatten(0, 1))) == _hash(shard)
 
     def _decide(
         self,
@@ -112,13 +116,15 @@ class ShardAudit:
             )
             return
         # The owner is right if what the ranks received from it is what most of them have computed.
-        wrong = auditor if majority([received for _, received in metadata]) == truth else owner
+        if majority([received for _, received in metadata]) == truth:
+            wrong, right = auditor, owner
+            what = "audit result"
+        else:
+            wrong, right = owner, auditor
+            what = "gradient shard"
         self.num_wrong[self.exchange.ranks.index(wrong)] += 1
-        did = (
-            "returned a wrong gradient shard" if wrong == owner else "returned a wrong audit result"
-        )
         rank_zero_warn(
-            f"Rank {wrong} {did} after step {step}, detected by rank {owner + auditor - wrong}; it was corrected. "
+            f"Rank {wrong} returned a wrong {what} after step {step}, detected by rank {right}; it was corrected. "
             "exchange='gathered' needs no audits."
         )
         # A rank whose own result is not that of the majority keeps what it received.

@@ -139,8 +139,15 @@ class ShardedRule:
         missing, faulty = _classify_rows(norms, absent)
         self._follow_workers(len(norms) - len(missing))
         f = self.rule.num_byzantine
-        report = StepReport(step, len(norms), None, tuple(faulty), tuple(missing), norms=lengths)
-        self.report = replace(report, faulty=report.dropped, gram=gram if len(gram) else None)
+        self.report = StepReport(
+            step=step,
+            num_workers=len(norms),
+            dropped=tuple(faulty),
+            absent=tuple(missing),
+            faulty=tuple(faulty),
+            norms=lengths,
+            gram=gram if len(gram) else None,
+        )
         if len(faulty) + len(missing) == len(norms):
             return NoResult(faulty, "no worker has a finite gradient")
         # Unless the user expects faults, every overflow lowers the loss scale, as under DDP.
@@ -196,8 +203,11 @@ class ShardedRule:
         step: int,
     ) -> tuple[Tensor, Tensor]:
         rows: Rows = columns if previous is None else [*columns, previous]
-        if not columns.is_cpu and (found := self._measure_at_once(columns, rows, exchange, step)):
-            norms, gram = found
+        measured = None
+        if not columns.is_cpu:
+            measured = self._measure_at_once(columns, rows, exchange, step)
+        if measured is not None:
+            norms, gram = measured
         else:
             norms = squared_row_norms(columns)
             reference = self._reference(self._limited(norms, columns.dtype))
@@ -215,22 +225,26 @@ class ShardedRule:
         """Subtract the first row, which needs no norms on the host; ``None`` if it is an outlier, or any not finite."""
         norms = torch.linalg.vector_norm(columns, dim=1)
         reference = 0 if self.rule.needs_gram and self.rule.centred else None
-        queued = [norms, queue_gram(rows, reference) if self.rule.needs_gram else norms[:0]]
-        # The same synchronization waits for the exchange of the columns.
-        norms, gram = (
-            to_host(queued) if exchange is None else exchange.read(queued, Purpose.GRADIENTS, step)
-        )
-        is_precise = all_finite(norms) and (
-            reference is None or is_central(gram, median_row(norms))
-        )
-        return (norms.double().square(), gram) if is_precise else None
+        gram = queue_gram(rows, reference) if self.rule.needs_gram else norms[:0]
+        if exchange is None:
+            norms, gram = to_host([norms, gram])
+        else:
+            # The same synchronization waits for the exchange of the columns.
+            norms, gram = exchange.read([norms, gram], Purpose.GRADIENTS, step)
+        if not all_finite(norms):
+            return None
+        if reference is not None and not is_central(gram, median_row(norms)):
+            return None
+        return norms.double().square(), gram
 
     def _reference(self, norms: Tensor) -> int | None:
         if not self.rule.centred:
             return None
         # Ranks may choose different rows: each shard loses the same from all rows, which shifts them all alike.
         finite = norms.isfinite().nonzero().flatten()
-        return int(finite[median_row(norms[finite])]) if len(finite) else 0
+        if len(finite) == 0:
+            return 0
+        return int(finite[median_row(norms[finite])])
 
     def _is_enough(self, num_rows: int) -> bool:
         try:
@@ -242,7 +256,9 @@ class ShardedRule:
     def _plan(self, kept: Sequence[int], num_byzantine: int, gram: Tensor) -> MixingPlan:
         if not self.rule.needs_gram:
             return MixingPlan(kept, num_byzantine, None)
-        chosen = [*kept, len(gram) - 1] if self.rule.uses_previous_output else list(kept)
+        chosen = list(kept)
+        if self.rule.uses_previous_output:
+            chosen.append(len(gram) - 1)  # the previous result is the last row
         matrix = self.rule.mixing(gram[chosen][:, chosen], num_byzantine)
         return MixingPlan(kept, num_byzantine, matrix)
 
@@ -278,15 +294,23 @@ class ShardedRule:
         rows: Rows = columns
         if len(plan.kept) < len(columns) or previous is not None:
             kept = [columns[index] for index in plan.kept]
-            rows = kept if previous is None else [*kept, previous]
+            if previous is not None:
+                kept.append(previous)
+            rows = kept
         result = torch.empty_like(columns[0])
         matrix = plan.matrix
-        # A weighted mean reads each number once and gains nothing from caches: longer blocks save calls.
         is_mean = rows is columns and matrix is not None and len(matrix) == 1
-        for where, block in column_blocks(rows, 8 * BLOCK if is_mean else BLOCK):
+        # A weighted mean reads each number once and gains nothing from caches: longer blocks save calls.
+        block_length = 8 * BLOCK if is_mean else BLOCK
+        for where, block in column_blocks(rows, block_length):
             part = result[where]
-            out = part[None] if is_mean and part.dtype == block.dtype else None
-            mixed = block if matrix is None else combine(matrix, block, out, is_finite=True)
+            if matrix is None:
+                mixed = block
+            elif is_mean and part.dtype == block.dtype:
+                # The product is the result, so it is written there without a copy.
+                mixed = combine(matrix, block, part[None], is_finite=True)
+            else:
+                mixed = combine(matrix, block, None, is_finite=True)
             reduced = self.rule.reduce(mixed, plan.num_byzantine)
             if reduced.data_ptr() != part.data_ptr():
                 part.copy_(reduced)
@@ -314,7 +338,9 @@ class ShardedRule:
     def state_dict(self) -> dict[str, Any]:
         """Return what the next step depends on; the same on all ranks."""
         state: dict[str, Any] = {"rule": self.rule.state_dict()}
-        return state if self.previous is None else {**state, "previous": self.previous}
+        if self.previous is not None:
+            state["previous"] = self.previous
+        return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore :meth:`state_dict`."""

@@ -46,18 +46,22 @@ class WorkerMomentum:
 
     def carry_over(self, replica: OptimizerParameters, before: list[Tensor]) -> None:
         """Keep the momentum of the parameters that are still trainable."""
-        if (momentum := self._momenta.get(replica.index)) is not None:
+        momentum = self._momenta.get(replica.index)
+        if momentum is not None:
             self._momenta[replica.index] = carry_over(momentum, before, replica.tensors)
 
     def forget(self, replica: OptimizerParameters, spans: list[slice]) -> None:
         """Let some coordinates start at zero."""
-        for span in spans if replica.index in self._momenta else ():
+        if replica.index not in self._momenta:
+            return
+        for span in spans:
             self._momenta[replica.index][:, span].zero_()
 
     def _of(self, replica: GradientReplica, rows: Tensor) -> Tensor:
         momentum = self._momenta.get(replica.index)
         if momentum is None or not _covers(momentum, rows):
-            momentum = self._momenta[replica.index] = _grown(momentum, rows)
+            momentum = _grown(momentum, rows)
+            self._momenta[replica.index] = momentum
         return momentum
 
     def state_dict(self, replicas: list[GradientReplica]) -> dict[str, Any]:
@@ -78,8 +82,9 @@ def _covers(momentum: Tensor, rows: Tensor) -> bool:
 
 
 def _grown(momentum: Tensor | None, rows: Tensor) -> Tensor:
-    grown = rows.new_zeros(max(len(rows), 0 if momentum is None else len(momentum)), rows.shape[1])
-    if momentum is not None:
-        columns = min(momentum.shape[1], grown.shape[1])
-        grown[: len(momentum), :columns] = momentum[:, :columns]
+    if momentum is None:
+        return rows.new_zeros(rows.shape)
+    grown = rows.new_zeros(max(len(rows), len(momentum)), rows.shape[1])
+    columns = min(momentum.shape[1], grown.shape[1])
+    grown[: len(momentum), :columns] = momentum[:, :columns]
     return grown

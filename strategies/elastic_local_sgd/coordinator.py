@@ -144,8 +144,8 @@ class Coordinator:
             began = time.monotonic()
             try:
                 failures[roster.key] += self.anywhere(not self._connect(token, roster))
-                if self._recover(roster, is_in_step):
-                    action = roster.leader.action if is_in_step else action
+                if self._recover(roster, is_in_step) and is_in_step:
+                    action = roster.leader.action
                 commit = self._stage(roster)
                 self.link.vote()
             except LinkError as error:

@@ -142,7 +142,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         "elastic/committed_fraction",
     )
 
-    common_model: CommittedModel | None
+    averaged_model: CommittedModel | None
     replicas_are_jobs = True
 
     def __init__(
@@ -230,7 +230,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
     @property
     def traffic(self) -> Traffic | None:
         """Bytes, messages and seconds of this rank since the start of the training."""
-        return None if self.common_model is None else self.common_model.link.traffic
+        return None if self.averaged_model is None else self.averaged_model.link.traffic
 
     def describe(self) -> str:
         """Describe when models are averaged."""
@@ -268,7 +268,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
             atexit.register(_destroy_process_group)
         super().setup_distributed()
 
-    def make_common_model(self) -> CommittedModel:
+    def make_averaged_model(self) -> CommittedModel:
         """Create the rounds and the link to the other replicas, which connects after the first step."""
         settings.check_module(self._trainer, self.optimizers)
         traffic = Traffic() if self.exchange is None else self.exchange.traffic
@@ -298,13 +298,13 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         self._meetings = Meetings(
             self._trainer, self.replica_id, self._layout, self._coordinator, self._committed
         )
-        is_automatic = (
-            "lr_compensation" in self._automatic
-        )  # then a recovery brings the peer's choice
+        # A recovery brings the peer's automatic choice.
+        is_automatic = "lr_compensation" in self._automatic
+        sharding = ", sharded" if self._layout.is_sharded else ""
         shared = {
             "num_replicas": self.num_replicas,
             "min_replicas": self._membership.min_replicas,
-            "ranks per replica": f"{self._replica_size}{', sharded' * self._layout.is_sharded}",
+            "ranks per replica": f"{self._replica_size}{sharding}",
             "period": self.period if isinstance(self.period, int) else self.schedule.table,
             "outer_optimizer": "average",
             "fragments": self.fragments,
@@ -434,7 +434,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
     def finish_without_steps(self) -> None:
         """Take the model that the checkpoint holds, since the other replicas may have left."""
         if self._resumed_from is not None and self._resumed_from[0] == self._trainer.ckpt_path:
-            checkpoint = self._checkpoints.load(self._rank, *self._resumed_from, is_common=True)
+            checkpoint = self._checkpoints.load(self._rank, *self._resumed_from, is_averaged=True)
             self._module.on_load_checkpoint(checkpoint)
             self.load_model_state_dict(checkpoint, strict=self._module.strict_loading)
         self._committed.is_closed = True
@@ -496,7 +496,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         self, checkpoint: dict[str, Any], filepath: CheckpointPath, storage_options: Any = None
     ) -> None:
         """Write the last round's model and this replica's state, unless its weights are not finite."""
-        is_training = self.common_model is not None and self._committed.is_diverged
+        is_training = self.averaged_model is not None and self._committed.is_diverged
         # A dictionary that the user has made may be saved by rank 0 alone. After a timeout the file is new, and the
         # replica that resumes from it recovers from a peer.
         is_checked = is_training and self._checkpoints.written.state
@@ -508,7 +508,8 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         """Tell whether a checkpoint could be resumed from, so that it may replace an earlier one."""
         self._layout.reshard(self._module)
         has_nan = not self._committed.is_finite()
-        has_nan = has_nan if self.has_failed_rank else self._running.anywhere(has_nan)
+        if not self.has_failed_rank:
+            has_nan = self._running.anywhere(has_nan)
         if has_nan and self.is_global_zero:
             warn_at_user_line(
                 f"The weights of replica {self.replica_id} are not finite. Earlier checkpoints are kept, "
@@ -561,8 +562,8 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
 
     @property
     def _committed(self) -> CommittedModel:
-        assert self.common_model is not None
-        return self.common_model
+        assert self.averaged_model is not None
+        return self.averaged_model
 
     @property
     def _running(self) -> Coordinator:

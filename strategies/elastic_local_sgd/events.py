@@ -153,7 +153,8 @@ class Wait:
         self.replica_id = replica_id
         self.seconds = seconds
         self.subject = ""
-        self._start = self._restart = time.monotonic()
+        self._start = time.monotonic()
+        self._restart = self._start
         self._said: set[str] = set()
         self._next_notice = FIRST_NOTICE
         self._news_until = 0.0
@@ -200,5 +201,8 @@ def listed(ids: Iterable[int]) -> str:
         'replicas 0, 1, 2, 3, 4, 5, 6, 7 and 56 more'
     """
     names = list(map(str, sorted(ids)))
-    rest = f" and {len(names) - MAX_LISTED} more" * (len(names) > MAX_LISTED)
-    return f"replica{'s' * (len(names) != 1)} {', '.join(names[:MAX_LISTED])}{rest}"
+    noun = "replica" if len(names) == 1 else "replicas"
+    text = f"{noun} {', '.join(names[:MAX_LISTED])}"
+    if len(names) > MAX_LISTED:
+        text += f" and {len(names) - MAX_LISTED} more"
+    return text

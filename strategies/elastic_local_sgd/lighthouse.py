@@ -213,7 +213,8 @@ class Lighthouse:
     def close(self) -> None:
         """Stop the heartbeats, so that the lighthouse stops waiting for this replica."""
         self._closed.set()
-        self._client = self._store = None
+        self._client = None
+        self._store = None
 
 
 def read_members(quorum: Mapping[str, Any]) -> list[Member]:

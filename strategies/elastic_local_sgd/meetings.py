@@ -62,7 +62,8 @@ class Meetings:
         if action == "end":
             self._averaged = self.checksum(with_buffers=True)
         elif action == "leave":
-            self._has_final_weights = self._committed.is_closed = True
+            self._has_final_weights = True
+            self._committed.is_closed = True
         if action in ("end", "leave") and is_in_step and not self._is_last_step:
             self._trainer.should_stop = True  # another replica has stopped early
         return True

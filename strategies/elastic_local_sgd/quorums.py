@@ -127,7 +127,8 @@ class Quorums:
                 raise SignalledError
             if "token" in answer:
                 return answer["token"], read_members(answer)
-            request = None if "error" in answer else request
+            if "error" in answer:
+                request = None
 
     def _poll(
         self, request: concurrent.futures.Future[dict[str, Any]], wait: Wait

@@ -21,7 +21,7 @@ from lightning_sgd._inputs.validation import InputError
 from lightning_sgd._lightning import position
 from lightning_sgd._lightning.checkpoints import dump_checkpoint, restore_plugins
 from lightning_sgd._lightning.namespaces import is_instance
-from lightning_sgd._run.protocols import LooksAtIntervals
+from lightning_sgd._run.protocols import MeasuresAtIntervals
 from lightning_sgd._tensors.shards import local_part
 from lightning_sgd.data._sample_orders import saves_position
 from lightning_sgd.data.resumable import ResumableDataLoader
@@ -157,14 +157,16 @@ class Recovery:
                 assert not isinstance(prefetch, Receiver)
                 fragments = self._all_fragments if prefetch is None else prefetch.changed
                 state = self._state(extra, fragments)  # on all ranks, because hooks may communicate
-                steps = self._send(state, receiver, prefetch) if self._is_active else steps
+                if self._is_active:
+                    steps = self._send(state, receiver, prefetch)
             elif link.rank == receiver and self._is_active:
                 assert not isinstance(prefetch, Sender)
                 steps = self._receive(source, prefetch, received.append)
         self._advance(steps)
         if link.rank not in wave:
             return None
-        if (copies := link.slices.ranks) is not None:
+        copies = link.slices.ranks
+        if copies is not None:
             move = partial(dist.broadcast, group=copies.objects, group_src=0)
             if self._is_active:
                 list(transfer.send(received[0], self._weights, move))
@@ -263,7 +265,7 @@ class Recovery:
         state.pop(type(getattr(trainer, "datamodule", None)).__qualname__, None)
         for callback in trainer.callbacks:  # type: ignore[attr-defined]  # set by a connector
             key = callback.state_key
-            if is_instance(callback, (Checkpoint, Timer, LooksAtIntervals)):
+            if is_instance(callback, (Checkpoint, Timer, MeasuresAtIntervals)):
                 state["callbacks"].pop(key, None)
         state[KEY] = {
             # Beside `state_dict`, from which hooks may drop frozen weights, or in which they put an average.

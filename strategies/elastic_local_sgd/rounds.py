@@ -110,14 +110,8 @@ class CommittedModel(MeanModel):
         named = self._averaged_buffers() if has_buffers else {}
         sums = self.checksums(list(named.values())) if named else []
         means = self._mean_of(self._differing(list(named.values()), sums))
-        compression = self.rounds.settings.compression if self.link.num_ranks > 1 else None
-        if not self._has_warned and (large := self._periods(list(means), compression)):
-            self._has_warned = True
-            rank_zero_warn(
-                f"Buffers such as `{min(self._names([*large]))}` take more bytes than the compressed weights. Every "
-                'round sends them, because validation uses the last one. Pass `buffers="local"` to let each replica '
-                "keep its own."
-            )
+        if not self._has_warned:
+            self._warn_of_large(list(means))
 
         def commit() -> None:
             commit_weights()
@@ -133,6 +127,17 @@ class CommittedModel(MeanModel):
                     self.committed_buffers[name] = buffer.detach().clone()
 
         return commit
+
+    def _warn_of_large(self, buffers: list[Tensor]) -> None:
+        compression = self.rounds.settings.compression if self.link.num_ranks > 1 else None
+        large = self._periods(buffers, compression)
+        if large:
+            self._has_warned = True
+            rank_zero_warn(
+                f"Buffers such as `{min(self._names([*large]))}` take more bytes than the compressed weights. Every "
+                'round sends them, because validation uses the last one. Pass `buffers="local"` to let each replica '
+                "keep its own."
+            )
 
     def stage_end(self) -> Callable[[], None]:
         """Average whatever differs. Own weights stay until :meth:`finalize`, so that a checkpoint resumes exactly."""
@@ -217,7 +222,7 @@ class CommittedModel(MeanModel):
         content = self.link.first_of(to_bytes(tensors), Purpose.ROUND, self._step)
         return dict(zip(tensors, map(elements, from_bytes(content, tensors)), strict=True))
 
-    # The common model.
+    # The averaged model.
 
     @property
     def is_diverged(self) -> bool:

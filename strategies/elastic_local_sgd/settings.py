@@ -139,7 +139,8 @@ def check_samplers(trainer: Trainer, shards: dict[str, int]) -> None:
     """Raise if a sampler shards the training data among the ranks of this replica only."""
     for loader in CombinedLoader(trainer.train_dataloader).flattened:
         sampler = getattr(getattr(loader, "batch_sampler", None), "sampler", None)
-        sampler = getattr(loader, "sampler", None) if sampler is None else sampler
+        if sampler is None:
+            sampler = getattr(loader, "sampler", None)
         if isinstance(sampler, DistributedSampler):
             got = {"num_replicas": sampler.num_replicas, "rank": sampler.rank}
             remedy = "Let Lightning add it, or pass it `**trainer.distributed_sampler_kwargs`."

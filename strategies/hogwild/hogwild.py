@@ -178,7 +178,8 @@ class HogwildStrategy(EqualReplicasStrategy):
     def describe(self) -> str:
         """Describe how the parameters are updated."""
         how = "one after the other, in lockstep" if self.lockstep else "by all without a lock"
-        threads = f"{self.threads_per_process} thread{'s' * (self.threads_per_process > 1)}"
+        noun = "threads" if self.threads_per_process > 1 else "thread"
+        threads = f"{self.threads_per_process} {noun}"
         what = "" if self.update_filter is None else f", update_filter={self.update_filter}"
         return f"in shared memory, updated {how}, {threads} each{what}"
 
@@ -208,8 +209,8 @@ class HogwildStrategy(EqualReplicasStrategy):
         self._replicas = [SmallReplica(i, optimizer) for i, optimizer in enumerate(self.optimizers)]
         self._filters = torch.Generator().manual_seed(torch.initial_seed() + self.global_rank)
         super().begin()
-        if self.common_model is not None:
-            self.common_model.adopts_buffers = not self.share_buffers  # shared memory cannot grow
+        if self.averaged_model is not None:
+            self.averaged_model.adopts_buffers = not self.share_buffers  # shared memory cannot grow
 
     def take_over(self, replica: OptimizerParameters) -> None:
         """Watch the first steps of an optimizer for master weights, and for updates that it sends to other ranks."""
@@ -250,9 +251,9 @@ class HogwildStrategy(EqualReplicasStrategy):
         super().on_train_start()
 
     def _share(self, exchange: Collectives) -> None:
-        assert self.common_model is not None
+        assert self.averaged_model is not None
         # Ranks see different iterates, so the averages that their hooks keep differ.
-        self.common_model.combines_weights = True
+        self.averaged_model.combines_weights = True
         # Not earlier: checkpoints are loaded by now, and a sanity check has its own copy.
         optimizers = self.optimizers if self.share_optimizer_state else []
         refuse_unfreezing(self._trainer, optimizers)

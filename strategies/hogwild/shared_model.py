@@ -109,7 +109,8 @@ class InitialStates:
             if not is_due:
                 continue
             self._file.allocate(index)
-            optimizer.state[param][key] = state = view_like(like, self._reserved.pop(index))
+            state = view_like(like, self._reserved.pop(index))
+            optimizer.state[param][key] = state
             self._adopted.append(state)
             if created is not None:
                 # `to_dense`: a sparse gradient creates a sparse buffer.
@@ -152,7 +153,9 @@ def _first_state(
 ) -> Iterator[tuple[str, Tensor]]:
     if isinstance(optimizer, Adam):
         yield "step", torch.zeros(())
-        names = ["exp_avg", "exp_avg_sq", *["max_exp_avg_sq"] * bool(group["amsgrad"])]
+        names = ["exp_avg", "exp_avg_sq"]
+        if group["amsgrad"]:
+            names.append("max_exp_avg_sq")
     else:  # Adagrad creates its own in the constructor
         names = ["momentum_buffer"] if isinstance(optimizer, SGD) and group["momentum"] else []
     for name in names:

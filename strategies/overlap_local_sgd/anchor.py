@@ -127,7 +127,8 @@ class AnchorRound(Round):
             velocity = FlatBuffers(self.origin.flats[fragment].views)
             copy_matching_(tensors, velocity.views, before, motion.velocity.views)
             motion.velocity = velocity
-            motion.models = motion.models if self.feedback else self._buffers(fragment)
+            if not self.feedback:
+                motion.models = self._buffers(fragment)
         if same_tensors(self.motions[0].models.tensors, self.replica.tensors):
             self.replica.finish_exchange = self.wait  # the evaluation uses the same buffers
 
@@ -188,10 +189,11 @@ class AnchorRound(Round):
         if mean is None:
             return
         mean.wait()
-        flats = self.origin.flats[fragment], motion.velocity, mean.read()
+        origin = self.origin.flats[fragment]
+        targets = mean.read()
         if motion.samples.pulled:
-            motion.samples.mean = self._sample(flats[-1])
-        for buffers in zip(*(flat.buffers for flat in flats), strict=True):
+            motion.samples.mean = self._sample(targets)
+        for buffers in zip(origin.buffers, motion.velocity.buffers, targets.buffers, strict=True):
             for anchor, velocity, target in chunks(*buffers):
                 move_anchor_(
                     anchor,
@@ -206,11 +208,13 @@ class AnchorRound(Round):
         states: list[dict[str, Any]] = []
         has_anchor = bool(self.origin.weights)
         for anchor, motion in zip(self.origin.flats, self.motions, strict=True):
-            states.append({"lr": motion.lr, "has_anchor": has_anchor})
+            state: dict[str, Any] = {"lr": motion.lr, "has_anchor": has_anchor}
             if motion.samples.pulled:
-                states[-1]["samples"] = dict(vars(motion.samples))
+                state["samples"] = dict(vars(motion.samples))
             if has_anchor and self.holders.rank == 0:
-                states[-1] |= {"anchor": anchor.buffers, "velocity": motion.velocity.buffers}
+                state["anchor"] = anchor.buffers
+                state["velocity"] = motion.velocity.buffers
+            states.append(state)
         return states
 
     def load_own_states(self, states: Iterator[Any]) -> None:

@@ -48,7 +48,8 @@ class DelayedRound(Round):
 
     def distances(self) -> list[Tensor | None]:
         """Measure the travelling fragment, which most rounds never need, and return the distances of all."""
-        if (last := self.travelling) is not None and not last.is_measured:
+        last = self.travelling
+        if last is not None and not last.is_measured:
             origin = self.origin.flats[last.fragment]
             last.is_measured = True
             self._moved[last.fragment] = flat_distance(
@@ -59,11 +60,13 @@ class DelayedRound(Round):
     def follow(self, tensors: list[Tensor]) -> None:
         """Restrict the pending exchange to the parameters that are still trainable."""
         super().follow(tensors)
-        if (old := self.travelling) is None:
+        old = self.travelling
+        if old is None:
             return
         self.distances()
         kept = [tensors[index] for index in positions(old.tensors, tensors)]
-        begun, mean = (FlatBuffers(self._parts(kept, old.fragment)) for _ in range(2))
+        begun = FlatBuffers(self._parts(kept, old.fragment))
+        mean = FlatBuffers(self._parts(kept, old.fragment))
         copy_matching_(kept, begun.views, old.tensors, old.begun.views)
         copy_matching_(kept, mean.views, old.tensors, old.mean.read().views)
         self.travelling = Travelling(
@@ -109,8 +112,9 @@ class DelayedRound(Round):
     def state_dict(self) -> dict[str, Any]:
         """Return what is the same on all ranks: the state of the outer optimizer, and a mean that has arrived."""
         state: dict[str, Any] = {"outer": super().state_dict()}
+        arrived = self.travelling
         # Only a failure leaves one on its way. Without it the displacement counts in the next round of the fragment.
-        if (arrived := self.travelling) is not None and arrived.mean.has_arrived:
+        if arrived is not None and arrived.mean.has_arrived:
             state["fragment"] = arrived.fragment
             mean = arrived.mean.read()
             state["positions"] = positions(arrived.tensors, self.tensors)
@@ -141,7 +145,7 @@ class DelayedRound(Round):
                 mean.pack([saved_fragment(*pair, fragment, self.num_fragments) for pair in pairs])
             else:
                 copy_all_(mean.buffers, state["mean"])
-            # On another number of ranks all go on from the mean of the models, and so began at their mean.
+            # On another number of ranks all continue from the mean of the models, and so began at their mean.
             self.travelling = Travelling(
                 fragment=fragment, tensors=tensors, begun=mean.clone(), mean=Mean(mean)
             )
@@ -153,14 +157,18 @@ class DelayedRound(Round):
         """Split the flat buffers of an unsharded run into the full fragments of sharded parameters."""
         whole = [torch.empty(x.shape, dtype=x.dtype, device="meta") for x in tensors]
         by_dtype = {buffer.dtype: buffer for buffer in buffers}
-        return [
-            by_dtype[view.dtype][int(view.storage_offset()) :][: view.numel()].view(view.shape)
-            for view in FlatBuffers(self._parts(whole, fragment)).views
-        ]
+        fragments = []
+        for view in FlatBuffers(self._parts(whole, fragment)).views:
+            begin = int(view.storage_offset())
+            values = by_dtype[view.dtype][begin : begin + view.numel()]
+            fragments.append(values.view(view.shape))
+        return fragments
 
     def own_states(self) -> list[Any]:
         """Return this rank's values when the travelling fragment began to travel."""
-        return [[] if self.travelling is None else self.travelling.begun.buffers]
+        if self.travelling is None:
+            return [[]]
+        return [self.travelling.begun.buffers]
 
     def load_own_states(self, states: Iterator[Any]) -> None:
         """Restore :meth:`own_states`, after the rest."""

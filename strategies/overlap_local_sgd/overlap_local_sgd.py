@@ -242,9 +242,13 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
 
     def _set_rule(self, rule: _OuterRule | MakeOptimizer) -> None:
         self.outer_optimizer = rule
-        # Anchors of other fragments are those of another strategy, from whose mean all ranks start.
-        anchors = "anchors" if self.fragments == 1 else f"anchors of {self.fragments} fragments"
-        self.own_keys = (anchors if self._has_anchor else "delayed",)
+        if not self._has_anchor:
+            self.own_keys = ("delayed",)
+        elif self.fragments == 1:
+            self.own_keys = ("anchors",)
+        else:
+            # Anchors of other fragments are those of another strategy, from whose mean all ranks start.
+            self.own_keys = (f"anchors of {self.fragments} fragments",)
 
     @property
     def _has_anchor(self) -> bool:
@@ -271,8 +275,9 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
 
     def compensates(self) -> bool:
         """Tell whether any optimizer's steps are scaled, as all are under the anchor."""
-        is_pulled = self._has_anchor and self.num_replicas > 1
-        return self.lr_compensation if is_pulled else super().compensates()
+        if self._has_anchor and self.num_replicas > 1:
+            return self.lr_compensation
+        return super().compensates()
 
     def _expect_no_anchor(self) -> None:
         # Models that are pulled towards an anchor hold it back: it cannot go further than they went.
@@ -283,8 +288,8 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
             expect(given == default, name, expected, given, remedy)
 
     @property
-    def validates_common_model(self) -> bool:
-        """Whether validation uses the common model, rather than each rank's own."""
+    def validates_averaged_model(self) -> bool:
+        """Whether validation uses the averaged model, rather than each rank's own."""
         return self.eval_model != "local"
 
     def describe(self) -> str:
@@ -292,22 +297,27 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         return str(self._describe())
 
     def _describe(self) -> MessageLike:
-        waits = "" if self.in_background else ", without overlap"
-        drift = self._describe_drift()
         begin = describe_warm_up(self.warmup_steps)
-        parts = self._describe_exchange()
+        interval = f"every {self.period} steps"
+        when = interval + self._describe_exchange()
+        if not self.in_background:
+            when += ", without overlap"
+        effect = self._describe_effect() + self._describe_drift()
         if not self._has_anchor:
-            step = "with a delay"
-            if self.make_outer is not None:
-                step = f"after each exchange {describe_outer_step(self.make_outer)}"
-            return f"{begin}averaged every {self.period} steps{parts}{waits}, {step}{drift}"
-        effective = effective_step(self.pullback, self.anchor_momentum)
-        steps = f"learning rate effectively scaled by {effective:.2f}"
-        if self.lr_compensation:
-            steps = "pullback compensated"
-        when = f"every {self.period} steps{parts}{waits}"
+            return f"{begin}averaged {when}, {effect}"
         pulled = detail(f"{begin}pulled towards the previous round's mean", "pulled together")
-        return pulled + detail(f" {when}", f" every {self.period} steps") + f", {steps}{drift}"
+        return pulled + detail(f" {when}", f" {interval}") + f", {effect}"
+
+    def _describe_effect(self) -> str:
+        """Describe how the mean takes effect, or under the anchor what it does to the learning rate."""
+        if not self._has_anchor:
+            if self.make_outer is None:
+                return "with a delay"
+            return f"after each exchange {describe_outer_step(self.make_outer)}"
+        if self.lr_compensation:
+            return "pullback compensated"
+        factor = effective_step(self.pullback, self.anchor_momentum)
+        return f"learning rate effectively scaled by {factor:.2f}"
 
     def describe_alone(self) -> str:
         """Describe the outer optimizer, which also applies on a single rank."""
@@ -316,7 +326,9 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
     def first_effect(self, trainer: Trainer) -> tuple[float, str]:
         """Return the step at which the first round ends, and the argument that controls it."""
         is_idle = self._peers is None and self.make_outer is None
-        return 0 if is_idle else self.warmup_steps + self.period // self.fragments, "period"
+        if is_idle:
+            return 0, "period"
+        return self.warmup_steps + self.period // self.fragments, "period"
 
     def _make_rounds(self) -> Rounds:
         settings = self._round_settings()
@@ -347,14 +359,19 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         """At a boundary, pull the model back and start the next average."""
         if replica.num_steps <= self.warmup_steps:
             replica.share()
-        elif (fragment := self._due_fragment(replica)) is not None:
-            self._rounds.synchronize(replica, fragment)
-            self._rounds.match_moments(replica)
-            if fragment == self.fragments - 1:
-                self._end_period(replica)
-            if not self.in_background:
-                self._wait()
+        else:
+            fragment = self._due_fragment(replica)
+            if fragment is not None:
+                self._synchronize(replica, fragment)
         self._peak_bytes.end_step(self.traffic)
+
+    def _synchronize(self, replica: OptimizerParameters, fragment: int) -> None:
+        self._rounds.synchronize(replica, fragment)
+        self._rounds.match_moments(replica)
+        if fragment == self.fragments - 1:
+            self._end_period(replica)
+        if not self.in_background:
+            self._wait()
 
     def _due_fragment(self, replica: OptimizerParameters) -> int | None:
         step = replica.num_steps - self.warmup_steps

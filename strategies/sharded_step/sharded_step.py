@@ -283,8 +283,8 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         """Gather the slices of all ranks, and continue with the buffers of rank 0 as DDP does."""
         if isinstance(replica, SlicedReplica):
             replica.finish_step()
-        assert self.common_model is not None
-        self.common_model.copy_buffers()
+        assert self.averaged_model is not None
+        self.averaged_model.copy_buffers()
         super().after_step(replica)
 
     def _clip_by_norm(self, optimizer: Optimizer, clip_val: float) -> None:

@@ -282,7 +282,8 @@ class SlicedReplica(OptimizerParameters):
         for param, piece in self._slices.items():
             piece.grad = None
             if piece in states:
-                states[param] = self._sliced_states[param] = states.pop(piece)
+                states[param] = states.pop(piece)
+                self._sliced_states[param] = states[param]
         if self._stand_in is not None:
             states.pop(self._stand_in, None)
         self._listed = None
@@ -304,7 +305,8 @@ class SlicedReplica(OptimizerParameters):
         states = self.optimizer.state
         for param in {*self.trained, *self._sliced_states}.intersection(states):
             if states[param] is not self._sliced_states.get(param):  # the user has loaded it
-                states[param] = self._sliced_states[param] = self._cut(states[param], param)
+                states[param] = self._cut(states[param], param)
+                self._sliced_states[param] = states[param]
         saved = self.optimizer.state_dict()
         part = {
             index: sliced_tensors(states[param])

@@ -139,7 +139,8 @@ class StoSign(SignCompressor):
                 b, WidthRule, "b", "Or pass a number to use one width for all coordinates."
             )
             self.width_rule = b
-            multiplier = MULTIPLIERS[b] if multiplier is None else multiplier
+            if multiplier is None:
+                multiplier = MULTIPLIERS[b]
         else:
             expect(is_finite_at_least(b, 0) and b > 0, "b", "a number above 0", b, "Try 'rms'.")
             expect(

@@ -148,7 +148,8 @@ class SignVote:
         if not self.error_feedback:
             numel = self.numel if self._loaded is None else len(self._loaded)
             if sum(x.stop - x.start for x in spans) == numel:
-                self._loaded = self._memory = None
+                self._loaded = None
+                self._memory = None
             return
         for memory, begin in (self._loaded, 0), (self._memory, self.rank * self.shard_size):
             for span in spans:

@@ -379,7 +379,8 @@ class StochasticSignStrategy(GradientAggregationStrategy):
     def before_step(self, replica: OptimizerParameters) -> None:
         """Replace the gradients by their vote, unless the step is skipped."""
         if self._phases.is_skipped(replica):
-            self._num_skipped = self._num_backwards = 0
+            self._num_skipped = 0
+            self._num_backwards = 0
         else:
             super().before_step(replica)
 
@@ -429,7 +430,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
             planes = torch.cat([vote.draw(row, 1, draw) for row in own])
         else:
             planes = vote.draw(usable, num_rows, draw)
-        self._look(replica, usable)
+        self._measure_signs(replica, usable)
         # Order of collectives on all ranks: signs with sizes, masks of used parameters if they differ, outcomes.
         digits, all_sizes, metadata = self._send(
             replica, planes, sizes, num_rows, num_absent + FAULTY * num_faulty
@@ -450,9 +451,11 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         if weights_rows:
             digits = [list(planes)]
             has_voted = is_usable
-        outcome = vote.decide(digits, num_votes, unused, coins, has_voted)[None]
-        if self.exchange is not None:
-            outcome = self.exchange.all_gather(outcome[0], Purpose.GRADIENTS, replica.num_steps)
+        own_outcome = vote.decide(digits, num_votes, unused, coins, has_voted)
+        if self.exchange is None:
+            outcome = own_outcome[None]
+        else:
+            outcome = self.exchange.all_gather(own_outcome, Purpose.GRADIENTS, replica.num_steps)
         widths.update(replica, all_sizes, self.compressor)
         result = replica.gradients.rows[0]
         if not (vote.is_scaled or self.has_scaler or self._moves_gradients):
@@ -556,13 +559,13 @@ class StochasticSignStrategy(GradientAggregationStrategy):
                 unused[max(begin, 0) : max(end, 0)].fill_(True)
         return unused
 
-    def _look(self, replica: GradientReplica, rows: Tensor) -> None:
+    def _measure_signs(self, replica: GradientReplica, rows: Tensor) -> None:
         """Count flipped and certain signs on some coordinates, in steps after which metrics are logged."""
         every: int = self._trainer.log_every_n_steps  # type: ignore[attr-defined]  # set by a connector
         if self.compressor.is_private or not (len(rows) and every) or replica.num_steps % every:
             return
         sample = rows[0, :: max(1, rows.shape[1] // SAMPLE)].contiguous()
-        # With a generator of its own: looking must not change what is sent.
+        # With a generator of its own: measuring must not change what is sent. Its name is part of the seed.
         signs = self.compressor.draw(sample, self._generator(replica, "look"))
         is_wrong = (signs != (sample > 0)) & (sample != 0)
         has_width = self.compressor.has_width

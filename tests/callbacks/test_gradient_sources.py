@@ -55,7 +55,7 @@ class Sampler(GradientMonitor):
         self.weights.setdefault(trainer.global_step, params)
         super().on_train_batch_start(trainer, pl_module, batch, batch_idx)
 
-    def look(self, trainer, pl_module):
+    def measure(self, trainer, pl_module):
         self.samples.append(self.collector.sample(trainer, pl_module))
         return {"sampler/step": float(self.samples[-1].step)}
 

@@ -157,7 +157,7 @@ def test_a_hook_on_a_module_and_the_end_of_fit_are_guarded(target):
 
 def test_a_checkpoint_is_written_without_a_state_that_fails(tmp_path):
     bug = mock.patch(
-        "lightning_sgd.callbacks._monitoring.look_schedule.LookSchedule.state_dict", chr
+        "lightning_sgd.callbacks._monitoring.schedule.MeasurementSchedule.state_dict", chr
     )
     with bug, pytest.warns(NoEffectWarning, match=STOPPED):
         weights(noise(), saver := ModelCheckpoint(tmp_path))

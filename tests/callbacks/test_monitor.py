@@ -24,7 +24,7 @@ class Gambler(Monitor):
         super().__init__(every_n_steps=2, every_n_epochs=None, max_overhead=None)
         self.fails_at, self.looks = fails_at, []
 
-    def look(self, trainer, pl_module):
+    def measure(self, trainer, pl_module):
         torch.rand(3), np.random.rand(3), random.random()  # noqa: NPY002  # must be undone
         self.looks.append((trainer.global_step, torch.is_grad_enabled()))
         if len(self.looks) == self.fails_at:
@@ -46,7 +46,7 @@ def states():
 
 @pytest.mark.parametrize("fails_at", [None, 1, 3])
 def test_random_states_are_kept_also_when_a_look_fails(tmp_path, monkeypatch, fails_at):
-    seen, tick = [], Monitor._look_if_affordable
+    seen, tick = [], Monitor._measure_if_affordable
 
     def watched(self, *args, **kwargs):
         before = states()
@@ -55,7 +55,7 @@ def test_random_states_are_kept_also_when_a_look_fails(tmp_path, monkeypatch, fa
         finally:
             seen.append(before == states())
 
-    monkeypatch.setattr(Monitor, "_look_if_affordable", watched)
+    monkeypatch.setattr(Monitor, "_measure_if_affordable", watched)
     run = trainer(tmp_path, callbacks=[Gambler(fails_at)], max_epochs=1)
     if fails_at is None:
         run.fit(Regression(partial(torch.optim.SGD, lr=0.1)), batches())
@@ -125,17 +125,17 @@ class Clock(Callback):
 class Slow(Monitor):
     """A full look takes four eighths of a second, a cheap one an eighth."""
 
-    def __init__(self, clock, max_overhead=1 / 8 / 0.8, has_cheap_look=True):
+    def __init__(self, clock, max_overhead=1 / 8 / 0.8, has_cheap_measurement=True):
         super().__init__(1, None, max_overhead, full_every=10)
         self.clock, self.looks, self.cheap_looks = clock, [], []
-        self.schedule.has_cheap_look = has_cheap_look
+        self.schedule.has_cheap_measurement = has_cheap_measurement
 
-    def look(self, trainer, pl_module):
+    def measure(self, trainer, pl_module):
         self.clock.now += 4 / 8
         self.looks.append(trainer.global_step)
         return {"slow/all": 1.0, "slow/cheap": 1.0}
 
-    def cheap_look(self, trainer, pl_module):
+    def measure_cheaply(self, trainer, pl_module):
         self.clock.now += 1 / 8
         self.cheap_looks.append(trainer.global_step)
         return {"slow/cheap": 1.0}
@@ -176,7 +176,7 @@ def test_the_first_look_is_paid_back_before_the_next(tmp_path, monkeypatch, capl
 
 
 def test_without_cheap_looks_only_full_looks_are_made(tmp_path, monkeypatch):
-    monitor = Slow(Clock(monkeypatch), has_cheap_look=False)
+    monitor = Slow(Clock(monkeypatch), has_cheap_measurement=False)
     fit(tmp_path, monitor, 25)
     assert (monitor.looks, monitor.cheap_looks) == ([0, 8, 12, 16, 20, 24, 25], [])
 

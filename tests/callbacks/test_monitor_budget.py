@@ -30,7 +30,7 @@ from lightning_sgd import (
     ResumableDataLoader,
     TailIndexMonitor,
 )
-from lightning_sgd.callbacks._monitoring.look_schedule import LookSchedule, Sizes
+from lightning_sgd.callbacks._monitoring.schedule import MeasurementSchedule, Sizes
 
 tail_index = partial(TailIndexMonitor, source="extra", save_figure=False)
 noise_scale = partial(CriticalBatchSizeMonitor, source="extra", save_figure=False)
@@ -96,9 +96,9 @@ def test_noise_monitors_give_five_points_in_1000_steps_for_five_percent_together
 
 def test_rank_monitor_gives_five_points_in_one_epoch_of_1000_steps(fit):
     class Slow(RankMonitor):
-        def look(self, *args):
+        def measure(self, *args):
             Timed.now += 3 * self.size / self.schedule.sizes.full
-            return super().look(*args)
+            return super().measure(*args)
 
     monitor = Slow(min_side=4, save_figure=False)
     fit(monitor, data=DataLoader([next(iter(batches()))] * 1000, batch_size=None), max_steps=1000)
@@ -107,14 +107,14 @@ def test_rank_monitor_gives_five_points_in_one_epoch_of_1000_steps(fit):
 
 
 def test_warm_up_in_the_first_measurement_does_not_cost_a_point():
-    schedule = LookSchedule(500, 0.02, sizes=Sizes(64, 4, 16, 4))
+    schedule = MeasurementSchedule(500, 0.02, sizes=Sizes(64, 4, 16, 4))
     schedule.record("look", 0, cost=9.0, size=4)  # instead of 4
     assert schedule.choose(250, 250.0, progress=0.25) == ("look", 4)
 
 
 @given(every=st.integers(1, 50), share=st.floats(0.005, 0.5), unit=st.floats(0.02, 5.0))
 def test_only_the_first_and_the_final_measurement_exceed_the_budget(every, share, unit):
-    schedule, costs = LookSchedule(every, share, sizes=Sizes(64, 4, 16, 4)), []
+    schedule, costs = MeasurementSchedule(every, share, sizes=Sizes(64, 4, 16, 4)), []
     schedule.record("look", 0, 4 * unit, size=4)
     for step in range(1, 1001):
         is_due = schedule.is_due(step) or step == 1000

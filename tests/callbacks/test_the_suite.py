@@ -86,7 +86,7 @@ class DrawsFromPython(SteadyMonitor):
 
 @caught_by("check_training_is_unchanged", "on_train_start.* gradients/net.1.bias")
 class LeavesAGradient(SteadyMonitor):
-    def measure(self, trainer, pl_module):
+    def norms(self, trainer, pl_module):
         pl_module(torch.rand(8, 64)).sum().backward()
         return {"steady/norm/all": 1.0}
 
@@ -99,7 +99,7 @@ class LeavesEvalMode(SteadyMonitor):
 
 @caught_by("check_training_is_unchanged", "on_train_start.* buffers/net.2.num_batches")
 class ChangesABuffer(SteadyMonitor):
-    def look(self, trainer, pl_module):
+    def measure(self, trainer, pl_module):
         with isolate_rng(), torch.no_grad():
             pl_module(torch.rand(8, 64))
         return {"steady/norm/all": 1.0}
@@ -107,7 +107,7 @@ class ChangesABuffer(SteadyMonitor):
 
 @caught_by("check_training_is_unchanged", "on_train_start.* weights/net.5.bias")
 class ChangesAWeight(SteadyMonitor):
-    def measure(self, trainer, pl_module):
+    def norms(self, trainer, pl_module):
         with torch.no_grad():
             pl_module.net[-1].bias[0].nextafter_(torch.tensor(1.0))
         return {"steady/norm/all": 1.0}
@@ -159,9 +159,9 @@ def _nothing(*_):
 
 @caught_by("check_failure_inside", "after the failure, the training .* training mode/")
 class FailsInEvalMode(SteadyMonitor):
-    def look(self, trainer, pl_module):
+    def measure(self, trainer, pl_module):
         pl_module.eval()
-        values = self.measure(trainer, pl_module)
+        values = self.norms(trainer, pl_module)
         pl_module.train()
         return values
 
@@ -170,14 +170,14 @@ class FailsInEvalMode(SteadyMonitor):
 class FailsInIsolateRng(SteadyMonitor):
     """Lightning's ``isolate_rng`` restores the states only where nothing fails."""
 
-    def look(self, trainer, pl_module):
+    def measure(self, trainer, pl_module):
         with isolate_rng():
             return {"steady/norm/all": torch.rand(1).item() + torch.rand(1).item()}
 
 
 @caught_by("check_failure_inside", "after the failure, the training .* requires_grad/")
 class FailsWithoutGradients(SteadyMonitor):
-    def look(self, trainer, pl_module):
+    def measure(self, trainer, pl_module):
         params = [param for param in pl_module.parameters() if param.ndim == 2]
         for param in params:
             param.requires_grad_(False)
@@ -190,9 +190,9 @@ class FailsWithoutGradients(SteadyMonitor):
 @caught_by("check_failure_inside", "DID NOT RAISE")
 @caught_by("check_failure_inside_on_one_of_two_ranks", "DID NOT RAISE")
 class HidesFailures(SteadyMonitor):
-    def look_if_due(self, *args):
+    def measure_if_due(self, *args):
         try:
-            super().look_if_due(*args)
+            super().measure_if_due(*args)
         except RuntimeError:
             self.last_step = -1
 
@@ -205,8 +205,8 @@ class FailsOnException(SteadyMonitor):
 
 @caught_by("check_metric_keys", "not in the catalogue: .'steady/surprise'")
 class LogsAnUnknownKey(SteadyMonitor):
-    def measure(self, *args):
-        return {**super().measure(*args), "steady/surprise": 1.0}
+    def norms(self, *args):
+        return {**super().norms(*args), "steady/surprise": 1.0}
 
 
 @caught_by("check_metric_keys", r"never logged: steady/norm/\*")
@@ -286,8 +286,8 @@ class NeedsTheWholeEpoch(SteadyMonitor):
 
 @caught_by("check_accumulation", "logged more than once for a step")
 class LooksAtEveryBatch(SteadyMonitor):
-    def look_if_due(self, trainer, pl_module):
-        self.log_values(trainer, pl_module, self.look(trainer, pl_module))
+    def measure_if_due(self, trainer, pl_module):
+        self.log_values(trainer, pl_module, self.measure(trainer, pl_module))
 
 
 @caught_by("check_clipping", "on_train_batch_end.* gradients/")
@@ -312,7 +312,7 @@ class WantsSinglePrecision(SteadyMonitor):
 
 @caught_by("check_compiled_modules", "_orig_mod")
 class NamesWhatTorchWraps(SteadyMonitor):
-    def measure(self, trainer, pl_module):
+    def norms(self, trainer, pl_module):
         values = (f"steady/norm/{name}" for name, _ in pl_module.named_parameters())
         return dict.fromkeys(values, 1.0)
 
@@ -404,7 +404,7 @@ class ForgetsItsState(SteadyMonitor):
 class HidesAPartOfItsState(SteadyMonitor):
     num_looks = 0
 
-    def look(self, *args):
+    def measure(self, *args):
         self.num_looks += 1
         return {"steady/norm/all": float(self.num_looks)}
 

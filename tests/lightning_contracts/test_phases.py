@@ -1,4 +1,4 @@
-"""Which hooks run inside the methods that the strategies wrap to show them the common model."""
+"""Which hooks run inside the methods that the strategies wrap to show them the averaged model."""
 
 from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import LambdaCallback

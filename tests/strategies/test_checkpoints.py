@@ -343,7 +343,7 @@ STRATEGIES = [
 
 
 @pytest.mark.filterwarnings("ignore:The loaded checkpoint was produced with Lightning")
-def test_a_checkpoint_of_another_of_our_strategies_starts_from_the_common_model(
+def test_a_checkpoint_of_another_of_our_strategies_starts_from_the_averaged_model(
     plugin, root, tmp_path
 ):
     """Of as many ranks, which have states that this strategy does not know."""

@@ -28,7 +28,7 @@ from lightning_sgd import (
     OverlapLocalSGDStrategy,
 )
 from lightning_sgd._tensors import devices
-from lightning_sgd.callbacks._monitoring.replicas import common_weights
+from lightning_sgd.callbacks._monitoring.replicas import averaged_weights
 from lightning_sgd.functional.distributed.outer_optimizer import OuterOptimizer
 from lightning_sgd.strategies._checkpoints import gathering
 from lightning_sgd.strategies._comm import checkpoint_parts
@@ -196,7 +196,7 @@ def test_a_monitor_may_average_while_a_round_is_in_flight(tmp_path, compression)
     class Look(Callback):
         def on_train_batch_end(self, trainer, module, *_):
             own = flat(module)
-            with common_weights(trainer):
+            with averaged_weights(trainer):
                 mean = flat(module)
             torch.distributed.all_reduce(own)
             torch.testing.assert_close(mean, own / 2)

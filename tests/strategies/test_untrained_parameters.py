@@ -1,4 +1,4 @@
-"""Parameters that no optimizer trains belong to the common model too, where user code changes them."""
+"""Parameters that no optimizer trains belong to the averaged model too, where user code changes them."""
 
 from __future__ import annotations
 

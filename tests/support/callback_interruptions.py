@@ -31,7 +31,7 @@ from support.watching import Record, Watcher, assert_equal, assert_same_trace, n
 STEPS, INTERRUPTED_AT = 10, 5
 FAILURE = "the measurement failed"
 MEASURING = (
-    "look",
+    "measure",
     "on_train_batch_end",
     "on_before_optimizer_step",
     "on_train_batch_start",

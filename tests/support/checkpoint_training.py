@@ -58,7 +58,7 @@ def content(file):
 
 
 def simulate_from(saved, num_steps):
-    """The weights of one rank after some steps from the common model of a checkpoint."""
+    """The weights of one rank after some steps from the averaged model of a checkpoint."""
     module = Regression(sgd)
     module.load_state_dict(saved["state_dict"])
     optimizer = module.configure_optimizers()

@@ -109,7 +109,7 @@ LEFT_OUT = {
         "test_resume_with_two_optimizers": "it rejects a second optimizer",
         "test_the_checkpoint_is_an_ordinary_one": "it saves the last round, not the mean of the ranks",
         "test_model_checkpoint_writes_the_mean_wherever_it_writes": "it saves the last round",
-        "test_a_checkpoint_of_another_of_our_strategies_starts_from_the_common_model": (
+        "test_a_checkpoint_of_another_of_our_strategies_starts_from_the_averaged_model": (
             "it warns first that the two ranks now form one replica"
         ),
         "test_strategies": "a layer that is frozen returns to the last round, not to the mean",

@@ -41,19 +41,19 @@ class SteadyMonitor(Callback):
 
     def on_train_start(self, trainer, pl_module):
         rank_zero_info(f"{type(self).__name__}: looks every {self.every_n_steps} steps.")
-        self.look_if_due(trainer, pl_module)
+        self.measure_if_due(trainer, pl_module)
 
     def on_train_batch_end(self, trainer, pl_module, outputs, batch, batch_idx):
-        self.look_if_due(trainer, pl_module)
+        self.measure_if_due(trainer, pl_module)
 
     def on_train_end(self, trainer, pl_module):
         rank_zero_info(f"{type(self).__name__}: the largest norm was {self.largest:.3f}.")
 
-    def look_if_due(self, trainer, pl_module):
+    def measure_if_due(self, trainer, pl_module):
         step = trainer.global_step
         if step > self.last_step and step % self.every_n_steps == 0:
             self.last_step = step
-            values = self.look(trainer, pl_module)
+            values = self.measure(trainer, pl_module)
             self.largest = max(self.largest, *values.values())
             self.log_values(trainer, pl_module, values)
 
@@ -61,18 +61,18 @@ class SteadyMonitor(Callback):
         for logger in trainer.loggers:
             logger.log_metrics(values, step=trainer.global_step)
 
-    def look(self, trainer, pl_module) -> Mapping[str, float]:
+    def measure(self, trainer, pl_module) -> Mapping[str, float]:
         modes = {module: module.training for module in pl_module.modules()}
         pl_module.eval()
         try:
             # isolate_rng of Lightning would not restore the states when something fails.
             with torch.random.fork_rng(), torch.autocast("cpu", enabled=False):
-                return self.measure(trainer, pl_module)
+                return self.norms(trainer, pl_module)
         finally:
             for module, mode in modes.items():
                 module.training = mode
 
-    def measure(self, trainer, pl_module):
+    def norms(self, trainer, pl_module):
         torch.manual_seed(0)
         images, labels = torch.rand(8, 64), torch.arange(8)
         weights = {

@@ -122,8 +122,10 @@ class GradientWindow(OptimizerReader[Tensor], Recorder):
             num_reals(local_part(p)) if x is None else num_reals(x)
             for p, x in zip(params, flats, strict=True)
         ]
-        share = 1.0 if self.num_coordinates is None else self.num_coordinates / max(sum(sizes), 1)
-        strides = [stride_for(size, math.ceil(share * size)) for size in sizes]
+        fraction = 1.0
+        if self.num_coordinates is not None:
+            fraction = self.num_coordinates / max(sum(sizes), 1)
+        strides = [stride_for(size, math.ceil(fraction * size)) for size in sizes]
         widths = [size // stride for size, stride in zip(sizes, strides, strict=True)]
         if widths != list(self._widths.get(index, {}).values()):  # as when layers are unfrozen
             names = {id(p): x for x, p in ModuleIndex(trainer.lightning_module).parameters.items()}
@@ -131,12 +133,12 @@ class GradientWindow(OptimizerReader[Tensor], Recorder):
             self._widths[index] = dict(zip(keys, widths, strict=True))
             self._rows.clear()
             self._num_short = 0
-        parts = [
-            torch.zeros(width, device=device)
-            if flat is None
-            else _strided(flat, stride, self.seed).to(device)
-            for flat, stride, width in zip(flats, strides, widths, strict=True)
-        ]
+        parts = []
+        for flat, stride, width in zip(flats, strides, widths, strict=True):
+            if flat is None:
+                parts.append(torch.zeros(width, device=device))
+            else:
+                parts.append(_strided(flat, stride, self.seed).to(device))
         return torch.cat(parts).float() * factor
 
 

@@ -68,15 +68,22 @@ class NoiseRecorder(Recorder):
         self.num_coordinates = num_coordinates
         self.by_layer = by_layer
         self.seed = seed
-        self.is_settled = self._is_tapped = self._misses_backward = False
+        self.is_settled = False
+        self._is_tapped = False
+        self._misses_backward = False
         self.names: list[str] = []
         self.rejected: dict[str, str] = {}
         self._source: Source | None = None
         self._taps = Taps()
         self._can_draw = can_draw_batches
         self._index: ModuleIndex | None = None
-        self.batch_size = self._num_pending = self._stale_at = 0
-        self._num_batches = self._size = self._began_at = 0  # of the step and the batch in progress
+        self.batch_size = 0
+        self._num_pending = 0
+        self._stale_at = 0
+        # These describe the step and the batch in progress.
+        self._num_batches = 0
+        self._size = 0
+        self._began_at = 0
         self._first_step: int | None = None  # decides on the coordinates
         self._params: dict[str, nn.Parameter] = {}
         self._owners: dict[str, int] = {}
@@ -122,12 +129,17 @@ class NoiseRecorder(Recorder):
         if self._index is None or not self.is_settled or self.num_steps >= self._stale_at:
             self._index = ModuleIndex(module)
             self._stale_at = self.num_steps + NUM_INDEXED
-        self._params = params = self._index.trainable()
-        is_ready = params and not any(map(is_lazy, params.values()))
-        if not is_ready or (kind := self._choose(trainer, self._index)) is None:
+        params = self._index.trainable()
+        self._params = params
+        if not params or any(map(is_lazy, params.values())):
             return
-        if type(self._source) is not kind or list(params) != self.names:
-            self.is_settled &= type(self._source) is kind
+        kind = self._choose(trainer, self._index)
+        if kind is None:
+            return
+        has_new_kind = type(self._source) is not kind
+        if has_new_kind:
+            self.is_settled = False
+        if has_new_kind or list(params) != self.names:
             self._source = kind(self.num_coordinates)
             self.names = list(params)
             self._moments = None
@@ -309,7 +321,8 @@ class NoiseRecorder(Recorder):
 
     def _reject(self, reason: str) -> None:
         """Drop the source and its sums; the next step chooses another one, or sets ``obstacle``."""
-        self.rejected[str(self.source)] = self.trouble = reason
+        self.rejected[str(self.source)] = reason
+        self.trouble = self.rejected[str(self.source)]
         self._source = None
         self._moments = None
         self._num_pending = 0

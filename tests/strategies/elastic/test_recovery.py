@@ -30,7 +30,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 import lightning_sgd
 from lightning_sgd import LocalSGDStrategy, ResumableDataLoader
-from lightning_sgd._run.protocols import LooksAtIntervals
+from lightning_sgd._run.protocols import MeasuresAtIntervals
 from lightning_sgd.catalogue import plugins
 from lightning_sgd.strategies.elastic_local_sgd.link import Link
 
@@ -271,7 +271,7 @@ def test_callbacks_continue_in_a_recovered_replica(job, name):
     plain = job.start(lambda: train("auto", job.folder, **settings)).result()
     assert_identical(plain, first, late)
     assert late["metrics"]["val/loss"] == plain["metrics"]["val/loss"]
-    if not isinstance(callback, LooksAtIntervals):
+    if not isinstance(callback, MeasuresAtIntervals):
         states = [result["callbacks"][callback.state_key] for result in (first, late)]
         for state in states:
             state.pop(
@@ -348,7 +348,7 @@ def test_a_replica_commits_on_all_its_ranks_or_on_none(job, model):
 
     def fail(trainer):
         if trainer.global_rank == 1:
-            link = trainer.strategy.common_model.link
+            link = trainer.strategy.averaged_model.link
             before_call(Link, "all_reduce_mean", lambda: link._fail("cut off", OSError()))
 
     settings = {"model": model, "max_epochs": 2}

@@ -151,7 +151,7 @@ def test_a_slow_source_is_not_blamed_on_a_firewall_and_the_timeout_shrinks_again
             time.sleep(1.8 * (self.global_step > 0))  # longer than three timeouts
 
         def on_train_batch_end(self, *_):
-            self.validated[-self.global_step] = self.trainer.strategy.common_model.link.seconds
+            self.validated[-self.global_step] = self.trainer.strategy.averaged_model.link.seconds
 
     running = job.replica(0, model=Slow, callbacks=[job.reports(5), job.held_for(1, 5)])
     job.reached(5, running)

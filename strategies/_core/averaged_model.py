@@ -1,4 +1,4 @@
-"""The model that all ranks have in common, in place of each rank's own: for evaluation, checkpoints and the end."""
+"""The averaged model, in place of each rank's own: for evaluation, checkpoints and the end of training."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ from lightning_sgd.strategies._weights.parameters import clone_all, copy_all_
 from lightning_sgd.strategies._weights.views import copier, with_copies
 
 
-class CommonModel(ABC):
-    """Replaces this rank's own tensors by values that all ranks have in common, temporarily or for good.
+class ModelAverage(ABC):
+    """Replaces this rank's own tensors by those of the averaged model, temporarily or for good.
 
-    A subclass says which tensors these are and how the common values are made.
+    A subclass says which tensors these are and how the averaged values are made.
 
     Attributes:
         identical: Frozen parameters and buffers that have been found equal on all ranks since the last batch.
@@ -51,9 +51,9 @@ class CommonModel(ABC):
         self._has_buffers = bool(buffers())
         self.combines_weights = True  # that hooks have edited on all ranks
         self.adopts_buffers = True
-        # This rank's values of the replaced tensors, while the common values are in place.
+        # This rank's values of the replaced tensors, while the averaged values are in place.
         self._own: dict[Tensor, Tensor] | None = None
-        self._placed: dict[Tensor, Tensor] = {}  # the common values, to recognize edits of hooks
+        self._placed: dict[Tensor, Tensor] = {}  # the averaged values, to recognize edits of hooks
         # Checksums from before the hooks, and this rank's edited values while they are combined.
         self._unedited: list[int] | None = None
         self._edited: dict[Tensor, Tensor] | None = None
@@ -75,7 +75,7 @@ class CommonModel(ABC):
 
     @abstractmethod
     def _load(self) -> None:
-        """Replace the tensors by the common values; all ranks call this together."""
+        """Replace the tensors by the averaged values; all ranks call this together."""
 
     @abstractmethod
     def _weights(self) -> list[Tensor]:
@@ -110,11 +110,11 @@ class CommonModel(ABC):
             self.exchange.broadcast_(content, Purpose.STATE, self._step)
             copy_all_(differing, from_bytes(content, differing))
 
-    def _back_up(self, tensors: Sequence[Tensor], common: Sequence[Tensor] = ()) -> None:
-        """Copy tensors before :meth:`_load` overwrites them with ``common``, unless that is permanent."""
+    def _back_up(self, tensors: Sequence[Tensor], averaged: Sequence[Tensor] = ()) -> None:
+        """Copy tensors before :meth:`_load` overwrites them with ``averaged``, unless that is permanent."""
         if self._own is not None:
             self._own |= {x: x.detach().clone() for x in tensors if x not in self._own}
-            self._placed.update(zip(tensors, common, strict=False))
+            self._placed.update(zip(tensors, averaged, strict=False))
 
     def snapshot(self, state: dict[str, Any]) -> dict[str, Any]:
         """Return a state dictionary that the next swap does not change; only replaced tensors are copied."""
@@ -125,7 +125,7 @@ class CommonModel(ABC):
         return copier([*(self._own or ()), *(self._edited or ())])
 
     def swap_in(self) -> None:
-        """Put the common values in place, unless they are there already."""
+        """Put the averaged values in place, unless they are there already."""
         if self._own is None and self.is_diverged:
             self._own = {}
             self._placed = {}
@@ -134,7 +134,7 @@ class CommonModel(ABC):
             self._load()
             self._placed |= {x: x.detach().clone() for x in self._own if x not in self._placed}
             if self.reloads is not None:
-                self.reloads.note("common")
+                self.reloads.note("common")  # the key of the averaged model in checkpoints
 
     def swap_in_finally(self) -> None:
         """Put the values in place that :meth:`finalize` will keep; a checkpoint can still save this rank's own."""
@@ -142,7 +142,7 @@ class CommonModel(ABC):
         self._own = self._own or {}
 
     def find_reloaded(self) -> set[Tensor]:
-        """Return the tensors that hooks on all ranks have loaded over the common model; a collective."""
+        """Return the tensors that hooks on all ranks have loaded over the averaged model; a collective."""
         if not self._own or not (found := self._loaded_weights()):
             return set()
         others = [x for x in self._own if not x.requires_grad]  # such as batch statistics
@@ -150,7 +150,7 @@ class CommonModel(ABC):
 
     def _loaded_weights(self) -> list[Tensor]:
         if self.reloads is not None:
-            return self.reloads.over_common()
+            return self.reloads.over_averaged()
         # The ranks have equal weights, so only buffers that were edited along with these are at stake.
         weights = self._weights() if self._unedited else []
         rows = zip(weights, checksums(weights), self._unedited or (), strict=False)
@@ -180,7 +180,7 @@ class CommonModel(ABC):
         self._unedited = checksums(self._weights()) if is_watched else []
 
     def combine_edits(self) -> None:
-        """Restore a common model after hooks have swapped in each rank's own, such as its EMA; a collective."""
+        """Restore an averaged model after hooks have swapped in each rank's own, such as its EMA; a collective."""
         if self._unedited is not None and self._edited is None and not self.is_closed:
             self._edited = self._combine_edits()
             self.combined_shapes.update(tensor.shape for tensor in self._edited)
@@ -218,7 +218,7 @@ class CommonModel(ABC):
                 self.restore_edits()
 
     def finalize(self) -> None:
-        """Put the common values in place for good, at the end of training."""
+        """Put the averaged values in place for good, at the end of training."""
         if self._own is None and self.is_diverged:
             self._load()
         self.follow_new_buffers()
@@ -236,7 +236,7 @@ class CommonModel(ABC):
 
     @contextmanager
     def swapped_in(self, *, keeps_edits: bool = False) -> Iterator[None]:
-        """Put the common values in place for a block, whichever were there before."""
+        """Put the averaged values in place for a block, whichever were there before."""
         if self._own is not None or not self.is_diverged:
             yield
             return
