@@ -316,7 +316,7 @@ class InnerLoop:
     def restart(self) -> None:
         """Start a new stage at the next step."""
         self.position = 0
-        self.number = self.number + 1
+        self.number += 1
 
     def state_dict(self) -> dict[str, Any]:
         """Return everything that the next step depends on."""

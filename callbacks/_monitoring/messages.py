@@ -15,8 +15,9 @@ from lightning_sgd.callbacks._monitoring.schedule import MeasurementSchedule
 T = TypeVar("T")
 
 NOTICEABLE_SECONDS = 2.0
+"""A measurement that takes this long is announced before it runs."""
 NOTICEABLE_BYTES = 100e6
-"""A measurement that takes this much is announced before it runs."""
+"""So is one that takes this much memory."""
 PROGRESS_SECONDS = 10.0
 """Time between two progress lines."""
 UNCOUNTED = "the samples of a batch cannot be counted; set the monitor's `batch_size`"

@@ -21,8 +21,9 @@ from lightning_sgd.callbacks._monitoring.recorders.optimizer_reader import (
 from lightning_sgd.functional.noise.spikes import SEVERE, SPARED, NormHistory
 
 NOTICEABLE = 0.1
+"""Fraction of clipped steps from which a threshold slows SGD."""
 NEARLY_ALL = 0.8
-"""Fractions of clipped steps: a threshold that slows SGD, and one that sets the length of its steps."""
+"""Fraction of clipped steps from which a threshold sets the length of SGD's steps."""
 
 
 class Clipping(NamedTuple):

@@ -28,10 +28,11 @@ from lightning_sgd.callbacks._monitoring.recorders.recorder import Follower, Rec
 Source: TypeAlias = Literal["auto", "extra", "microbatches", "ranks"]
 
 NUM_POINTS = 60
+"""The default interval gives so many points per run, within the next two limits."""
 MIN_INTERVAL = 4
 MAX_INTERVAL = 100
 OPEN_ENDED_INTERVAL = 20
-"""The default interval gives so many points per run, within these limits; the last is for an unknown length."""
+"""The default interval of a run of unknown length."""
 FREE_SECONDS = 1.0
 """Every step is recorded until that has taken so much more than its half of the budget."""
 

@@ -133,7 +133,7 @@ class StepTrace:
     def credit(self, term: Term, traced: Tensor | None) -> None:
         """Set the owners of a term. Elements without one go by their position, which holds only without strays."""
         term.traced = traced
-        term.ids = term.traced
+        term.ids = traced
         if traced is not None and not (traced.is_cpu and traced.numel() and traced.min() >= 0):
             term.ids = traced.where(traced >= 0, by_position(traced, term.shape, self.num_samples))
 

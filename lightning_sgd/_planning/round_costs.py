@@ -52,9 +52,11 @@ KERNELS: Mapping[str | None, tuple[float, float]] = {
 
 Other formats are charged like ``int4``.
 """
+
+# Seconds per exchange of even the smallest model, from `benchmarks/round_overhead.py`; assumed for GPUs too.
 PLAIN_OVERHEAD = 3e-3
 COMPRESSED_OVERHEAD = 5e-3
-"""Seconds per exchange of even the smallest model, from ``benchmarks/round_overhead.py``; assumed for GPUs too."""
+
 DEVICES: Mapping[str, tuple[float, float]] = {"gpu": (8e-6, 1.5e12), "cpu": (0.0, 11e9)}
 """Seconds per launch and bytes per second: assumed for a GPU, and from an int2 round on one thread for a CPU."""
 

@@ -128,8 +128,8 @@ def _run_until(trainer: Trainer, max_steps: float) -> tuple[float, float]:
     for length in _steps_by_epoch(trainer):
         if epochs + 1 >= max_epochs or steps + length >= max_steps:
             break
-        epochs = epochs + 1
-        steps = steps + length
+        epochs += 1
+        steps += length
     if not length or not max_epochs:
         return epochs, steps
     total = steps + (max_epochs - epochs) * length

@@ -91,7 +91,7 @@ class Rendezvous:
             if self._rank == 0:
                 _store().delete_key(self._key)
             self._has_met = True
-            self._num_rounds = self._num_rounds + 1
+            self._num_rounds += 1
         else:
             self._exchange_flag()
 

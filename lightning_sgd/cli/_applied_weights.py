@@ -143,7 +143,7 @@ def _rebuild_chain(parts: dict[str, Weight]) -> tuple[Weight | None, int]:
     vectors = [parts.pop(f"{length}.{name}", None) for name in ("_u", "_v")]
     if weight and vectors[0] and vectors[1]:
         weight = _spectrally_normalized(weight, vectors[0], vectors[1])
-        length = length + 1
+        length += 1
     return (weight if length and not parts else None), length
 
 

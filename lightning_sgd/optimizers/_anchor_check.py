@@ -12,12 +12,13 @@ from lightning_sgd._tensors.devices import sample_about
 from lightning_sgd.optimizers._versions import Version
 
 NUM_TENSORS = 4
+"""How many parameters are sampled."""
 SAMPLE_SIZE = 64
-"""How many parameters are sampled, and about how many elements of each."""
+"""About how many elements of each are sampled."""
 
+# Smaller changes are taken for part of the algorithm, such as a projection or an average over ranks.
 MIN_JUMP_TO_PROGRESS = 3
 MIN_JUMP_TO_NORM = 0.1
-"""Smaller changes are taken for part of the algorithm, such as a projection or an average over ranks."""
 
 
 class AnchorCheck:

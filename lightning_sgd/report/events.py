@@ -13,8 +13,9 @@ from lightning_sgd.report.findings import Event
 
 KINDS = ("joined", "lost", "recovered", "rejected")
 MAX_WORD = 32
+"""Maximum number of characters in a short cell."""
 MAX_SENTENCE = 500
-"""Maximum number of characters in a short cell and in the details."""
+"""Maximum number of characters in the details."""
 
 
 @dataclass(frozen=True, slots=True)

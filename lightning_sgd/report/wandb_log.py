@@ -23,9 +23,11 @@ HEADER = b":W&B\xe1\xbe\x00"
 BLOCK_SIZE = 2**15
 FRAGMENT = struct.Struct("<IHB")
 """Checksum, length and kind."""
+
+# The kinds of fragment that end a record.
 FULL = 1
 LAST = 4
-"""The kinds of fragment that end a record."""
+
 CALLS = "_step"
 """W&B's own step, which counts the calls of ``log`` unless they set it."""
 STEP_KEYS = "trainer/global_step", "global_step", "step", CALLS

@@ -8,9 +8,9 @@ from torch import Tensor
 
 from lightning_sgd.sampling.sum_tree import Floats, Indices, stratify
 
+# Limits of what is computed at a time; beyond them it saves no more.
 _MAX_BATCHES = 32
 _MAX_NUMBERS = 8192
-"""Limits of what is computed at a time; beyond them it saves no more."""
 
 
 class DrawNumbers:

@@ -16,10 +16,11 @@ if TYPE_CHECKING:
 
     from lightning_sgd.study.inputs import Changes
 
+# Files in the folder of a run: two for the worker, and the one that marks it as finished.
 CONFIG = "run.yaml"
 TASK = "task.json"
 RESULT = "result.json"
-"""Files in the folder of a run: two for the worker, and the one that marks it as finished."""
+
 INPUTS = "inputs.json"
 """The state of the code and the data that a finished run has used."""
 

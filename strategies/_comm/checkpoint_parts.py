@@ -22,8 +22,8 @@ from lightning_sgd.strategies._comm.objects import (
 FRAME_BYTES = 2**22
 
 PART_FACTOR = 4
+"""A rank's part of a checkpoint is read up to this multiple of rank 0's, plus ``PART_BYTES``."""
 PART_BYTES = 2**26
-"""A rank's part of a checkpoint is read up to this multiple of rank 0's, and this many bytes more."""
 
 Reader: TypeAlias = Callable[[Iterable[memoryview], int], Any]
 """Turns the frames of a part, and its limit in bytes, into its content."""

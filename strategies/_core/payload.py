@@ -45,7 +45,7 @@ class Payload:
         """Count an exchange of these parameters' gradients, and return those whose gradients are sparse."""
         found = [param for param in params if param in self.sparse]
         for param in found:
-            self.sparse_bytes = self.sparse_bytes + self.sparse[param]
+            self.sparse_bytes += self.sparse[param]
             self.sparse[param] = 0
         return found
 

@@ -152,7 +152,7 @@ class SharedStop:
     def begin_step(self, *_: object) -> None:
         """Count an optimizer step, before anything in it communicates."""
         self._num_unstepped = 0
-        self._pace.num_steps = self._pace.num_steps + 1
+        self._pace.num_steps += 1
         if self._agreement is not None:
             self._agreement.advance(STEP)
 

@@ -14,17 +14,16 @@ from lightning_sgd.strategies._comm.failures import raise_stray
 from lightning_sgd.strategies._comm.groups import ABORT_SECONDS, num_collectives
 from lightning_sgd.strategies._comm.in_flight import ThreadedWork, all_reduce_on_tree
 
+# Strides of a position: a validation or checkpoint, an optimizer step, the end of training.
+# A validation batch adds one. A training batch adds one before it is loaded, and one after.
 PAUSE = 2**20
 STEP = 2**30
 END = 2**61
-"""Strides of a position: a validation or checkpoint, an optimizer step, the end of training.
-
-A validation batch adds one. A training batch adds one before it is loaded, and one after.
-"""
 
 POLL_SECONDS = 0.02
+"""The shortest pause between a rank's requests to the store."""
 MAX_POLLS_PER_SECOND = 2000
-"""The shortest pause between a rank's requests to the store, and the most that all ranks make together."""
+"""The most requests that all ranks make together."""
 
 RECONNECT_TIMEOUT = timedelta(seconds=5)
 """A signaled rank gives up on a store whose host has died, well within a grace period."""

@@ -36,8 +36,9 @@ MAX_BUCKETS = 16
 """The last bucket cannot overlap, and more than these would gain little. Each takes one bit of the metadata."""
 
 FREE_REPEATS = 2
+"""Steps in which a rank may always send buckets again."""
 REPEATED_FRACTION = 0.1
-"""A rank sends nothing early any more once it has sent buckets again in more than so many steps and this fraction."""
+"""Once it has done so in this fraction of the steps besides, it sends nothing early any more."""
 
 Prepare: TypeAlias = Callable[[Tensor, int], None]
 """Turns a bucket of the gradient, given with the position of its first number, in place into what is sent."""

@@ -22,8 +22,9 @@ if TYPE_CHECKING:
 NAME = "ElasticLocalSGDStrategy"
 
 FIRST_NOTICE = 10.0
+"""Seconds until a replica says that it waits for a quorum."""
 NOTICE_INTERVAL = 60.0
-"""Seconds until a replica says that it waits for a quorum, and between reminders."""
+"""Seconds between its reminders."""
 
 NEWS_SECONDS = 2.0
 """For so long, a known cause is not replaced by the request that follows it."""
@@ -31,8 +32,8 @@ NEWS_SECONDS = 2.0
 MAX_LISTED = 8
 
 LOW_FRACTION = 0.75
+"""There is a warning when a smaller fraction of the replicas contributes to ``LOW_ROUNDS`` rounds in a row."""
 LOW_ROUNDS = 5
-"""There is a warning when fewer of the replicas contribute to so many rounds in a row."""
 
 
 class Events:

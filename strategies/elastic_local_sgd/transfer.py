@@ -28,8 +28,8 @@ MARK = "\0tensor "
 MAX_HEADER_BYTES = 2**30
 
 LIMIT_FACTOR = 256
+"""A state is read up to this multiple of the receiver's model, plus ``LIMIT_BYTES``."""
 LIMIT_BYTES = 2**30
-"""A state is read up to this multiple of the receiver's model, and this many bytes more."""
 
 
 def encode(state: Any, known: Mapping[str, Tensor]) -> tuple[Tensor, list[Tensor]]:
@@ -172,8 +172,8 @@ def _pieces(tensors: Iterable[Tensor], piece_bytes: int) -> Iterator[list[tuple[
         begin = 0
         while size := min(room, tensor.nbytes - begin):
             parts.append((tensor, slice(begin, begin + size)))
-            begin = begin + size
-            room = room - size
+            begin += size
+            room -= size
             if not room:
                 yield parts
                 parts = []

@@ -211,7 +211,7 @@ class NoiseRecorder(Recorder):
             elif not self.is_settled:
                 self._settle(trainer, self._source)
         if num_stepped:
-            self.num_steps = self.num_steps + 1
+            self.num_steps += 1
             self._num_batches = 0
 
     def remove_hooks(self) -> None:
@@ -322,7 +322,7 @@ class NoiseRecorder(Recorder):
     def _reject(self, reason: str) -> None:
         """Drop the source and its sums; the next step chooses another one, or sets ``obstacle``."""
         self.rejected[str(self.source)] = reason
-        self.trouble = self.rejected[str(self.source)]
+        self.trouble = reason
         self._source = None
         self._moments = None
         self._num_pending = 0

@@ -17,9 +17,11 @@ from lightning_sgd.functional.noise.example_gradients import MAX_GROUPS, Block, 
 from lightning_sgd.functional.precision import accumulation_dtype
 
 _AREA = 4096
+"""Entries of a block."""
 _MAX_ROWS = 2**16
+"""Rows of a block."""
 _MAX_KEPT = 16
-"""Entries and rows of a block, and features that are kept of an activation."""
+"""Features that are kept of an activation."""
 
 
 def random_block(layer: nn.Module, groups: int, draw: int) -> Block | None:

@@ -17,8 +17,9 @@ from lightning_sgd.functional.layers import is_linear, is_transposed_linear
 from lightning_sgd.functional.precision import accumulation_dtype
 
 SIDE = 64
+"""Features on each side of a square block. A thin matrix gets a longer block of the same area."""
 CONVOLUTION_SIDE = 12
-"""Features or channels on each side of a square block. A thin matrix gets a longer block of the same area."""
+"""The same for the channels of a convolution."""
 MAX_GROUPS = 16
 """Examples are summed in at most so many groups, which bounds the memory and loses little precision."""
 

@@ -29,9 +29,10 @@ BLOCK = 16
 """Number of coordinates that go to one bucket."""
 _PIECE = 2**17
 """Number of coordinates at a time; they stay in the cache."""
+
+# In each piece the same signs are used from another beginning on.
 _SHIFT = 977
 _NUM_SHIFTS = 2**12
-"""In each piece the same signs are used from another beginning on."""
 
 
 class CountSketch(Columns):

@@ -8,11 +8,13 @@ from itertools import accumulate
 from statistics import median
 
 WINDOW = 64
+"""A norm is compared with up to so many earlier ones."""
 WARM_UP = 16
-"""A norm is compared with up to ``WINDOW`` earlier ones, once there are ``WARM_UP``."""
+"""Comparisons begin once there are so many."""
 MIN_RATIO = 3.0
+"""A spike exceeds the median of the earlier norms by this factor."""
 SIGMAS = 4.0
-"""A spike exceeds their median by this factor, and its logarithm by so many robust standard deviations."""
+"""Its logarithm exceeds theirs by so many robust standard deviations."""
 SEVERE = 16.0
 """A spike of this many times the usual norm is severe. Smaller ones are common in healthy runs."""
 SPARED = 0.95

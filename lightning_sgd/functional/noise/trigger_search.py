@@ -42,10 +42,12 @@ NUM_CANDIDATES = 10
 SCREEN_INPUTS = 4
 SCREEN_STEPS = 8
 MIN_CLASSES = 5
+
+# Of the models in `benchmarks/backdoors`.
 _MAX_CLASSES = 50
 _VALIDATED_SIDES = (28, 32)
 _HIGHEST_CLEAN_SCORE = 2.96
-"""Of the models in ``benchmarks/backdoors``."""
+
 _LONG_SECONDS = 10.0
 MAX_PASS = 2**18
 """Input elements per pass, up to which several classes are searched together."""

@@ -42,9 +42,9 @@ Operators: TypeAlias = Sequence[Callable[[Tensor, float], Any]]
 CONSTRAINTS = ("nonnegative", "box")
 """Regularisers that are zero within a set and infinite outside, and so have no strength."""
 
+# Defaults of users' classes; only other values are known to be meant.
 STRENGTH = 1e-4
 BOUNDS = (-1.0, 1.0)
-"""Defaults of users' classes; only other values are known to be meant."""
 
 
 @dataclass(frozen=True, slots=True)

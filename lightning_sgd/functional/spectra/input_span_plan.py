@@ -9,9 +9,10 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
+# Always allowed, so that small models are measured in full: about a second on one CPU thread.
 FREE_OPERATIONS = 1.5e10
 FREE_BYTES = 64e6
-"""Always allowed, so that small models are measured in full: about a second on one CPU thread."""
+
 ROWS_PER_INPUT = 32
 """A subsampled layer keeps this many input vectors per input dimension."""
 WORKSPACE = 4
