@@ -185,8 +185,9 @@ def _files_read(
     dataset: Any, innermost: Any, own: Tensor, indices: Tensor, has_time: Callable[[], bool]
 ) -> Sequence[Any]:
     """Return the files that the innermost dataset lists, if it is seen to read them at these indices."""
-    names = ("samples", "files", "paths", "images", "image_paths")
-    listing = _field(innermost, _lists_files, names)
+    listing = _field(
+        innermost, _lists_files, ("samples", "files", "paths", "images", "image_paths")
+    )
     if not listing:
         return ()
     files: Sequence[Any] = getattr(innermost, listing)
