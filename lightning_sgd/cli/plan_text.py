@@ -173,9 +173,10 @@ def _pauses(plan: Plan) -> str:
 def _loss(plan: Plan) -> str:
     replicas, period, compression, overlaps = plan.nearest
     measured = plan.compression if plan.compression in LOSS_RANGES else None
+    overlap = ", overlap" if overlaps else ""
     return (
         f"Loss: {plan.loss_gap:.1%} above DDP's for the nearest measured setting ({replicas} replicas, period "
-        f"{period}, {compression}{', overlap' * overlaps}; a small transformer). Making up for that would "
+        f"{period}, {compression}{overlap}; a small transformer). Making up for that would "
         f"take about {plan.seconds_to_loss / plan.seconds - 1:.0%} more steps, which the choice allows for. Over all "
         f"models of our studies, the gap was {loss_range(measured)} (4 replicas, period 4, "
         f"{measured or 'uncompressed'}, no overlap)."

@@ -101,7 +101,7 @@ class Evaluation:
     def own_state(
         self, module: Module, checkpoint: Checkpoint, written: SavedWeights
     ) -> Checkpoint:
-        """Return a checkpoint with this rank's own weights in place of the ``written`` averaged ones."""
+        """Return a checkpoint with this rank's own weights in place of the averaged ones in ``written``."""
         averaged = self._averaged
         own = {}
         if averaged.is_diverged or self.is_active:
