@@ -124,7 +124,7 @@ def measure(job: str, name: str, module: LightningModule, epochs: int, data: Any
     for hook in HOOKS:
         setattr(monitor, hook, timed(getattr(monitor, hook), spent))
     looks = count_calls(monitor, "measure")
-    cheap_looks = count_calls(monitor, "measure_cheaply")
+    cheap_looks = count_calls(monitor, "_measure_cheaply")
     trainer = Trainer(
         max_epochs=epochs,
         accelerator="cpu",

@@ -179,7 +179,7 @@ def share_of_full_looks(
 ) -> float:
     """Which share of the first looks of the monitor with its default settings are full ones."""
     costs = {"look": statistics.median(full), "glance": statistics.median(cheap)}
-    schedule = RankMonitor().schedule
+    schedule = RankMonitor()._schedule.budget
     taken: list[str] = []
     epoch = 0
     while len(taken) < num_looks:

@@ -34,6 +34,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from benchmarks._shared import argument_parser, publish, silence, table_head, table_row
 from lightning_sgd import HardSampleMonitor
+from lightning_sgd._run.finding import full_text
 from lightning_sgd.functional.sampling._score_gap import MIN_GAP, score_gap
 from lightning_sgd.study.idx import DEBIAN_FOLDER, read_split
 from lightning_sgd.study.models import CNN, WarmupCosine
@@ -280,7 +281,9 @@ class Snapshots(HardSampleMonitor):
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Take a snapshot."""
         self.measure(trainer, pl_module)
-        self.kept.append((self.ranking_scores, self.describe_end(trainer, pl_module)))
+        self.kept.append(
+            (self.ranking_scores, full_text(self.compute_findings(trainer, pl_module)))
+        )
 
 
 def findings(data: Images, num_seeds: int, folder: str, texts: Path) -> list[str]:

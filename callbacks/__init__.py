@@ -1,5 +1,6 @@
 """Lightning callbacks, one per file or folder; the arithmetic is in ``functional``."""
 
+from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.callbacks.adversarial_training.adversarial_training import AdversarialTraining
 from lightning_sgd.callbacks.batch_size_doubling.batch_size_doubling import BatchSizeDoubling
 from lightning_sgd.callbacks.byzantine_monitor import ByzantineMonitor
@@ -36,6 +37,7 @@ __all__ = [
     "GradientErrorMonitor",
     "HardSampleMonitor",
     "InputSpanMonitor",
+    "Monitor",
     "PrioritySampling",
     "RandomStates",
     "RankMonitor",

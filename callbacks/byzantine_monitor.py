@@ -23,6 +23,7 @@ from lightning_sgd._tensors._rendezvous import meet
 from lightning_sgd._tensors.distributed import gather_texts
 from lightning_sgd.callbacks._monitoring.messages import not_measured
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
+from lightning_sgd.callbacks._monitoring.too_few import with_too_few
 from lightning_sgd.functional.robust.rejections import (
     DEVIATIONS,
     RejectionTally,
@@ -99,7 +100,9 @@ class ByzantineMonitor(Monitor):
         "byzantine/rejected/*",
         "byzantine/num_rejected",
     )
-    measures_weights = False
+    _measures_weights = False
+    _default_every_n_steps = 50
+    _saves_measurements = False
 
     def __init__(
         self,
@@ -109,7 +112,9 @@ class ByzantineMonitor(Monitor):
         horizon: int = 50,
         max_overhead: float | None = 0.01,
     ) -> None:
-        super().__init__(every_n_steps, every_n_epochs, max_overhead, default_every_n_steps=50)
+        super().__init__(
+            every_n_steps=every_n_steps, every_n_epochs=every_n_epochs, max_overhead=max_overhead
+        )
         fits = alarm_share is None or 0 < alarm_share <= 1
         expect(fits, "alarm_share", "in (0, 1]", alarm_share, "Use null to disable the warning.")
         expect(horizon >= 1, "horizon", "at least 1", horizon, "50 is the default.")
@@ -128,10 +133,10 @@ class ByzantineMonitor(Monitor):
         self._last: list[float] = []
         self._seen: dict[int, int] = {}  # by optimizer, the last step that was counted
 
-    def identity(self) -> dict[str, Any]:
+    def _identity(self) -> dict[str, Any]:
         """Return interval, alarm and horizon."""
         alarm = {"alarm_share": self.alarm_share, "horizon": self.horizon}
-        return {**super().identity(), **alarm}
+        return {**super()._identity(), **alarm}
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Gather the names of the hosts; then measure for the first time."""
@@ -154,8 +159,8 @@ class ByzantineMonitor(Monitor):
     ) -> None:
         """Request distances in a step that is followed by a measurement."""
         strategy = trainer.strategy
-        is_due = self.schedule.is_due(self._count(trainer) + 1)
-        wanted = self.is_due(trainer, ahead=1) or (is_due and trainer.is_last_batch)
+        is_due = self._schedule.budget.is_due(self._schedule.count(trainer) + 1)
+        wanted = self._is_due(trainer, ahead=1) or (is_due and trainer.is_last_batch)
         # Never withdrawn here: another monitor may have requested them for the same step.
         if wanted and isinstance(strategy, ReportsAggregation):
             meet()  # the strategy then makes one more collective
@@ -251,9 +256,11 @@ class ByzantineMonitor(Monitor):
         if found and self._has_mostly_zeros():
             found = zeros
         new = sorted(found.keys() - self.named)
-        if new or (found and not self._early_warnings):  # a resumed run has named them before
+        if new or (
+            found and not self._reporter.early_warnings
+        ):  # a resumed run has named them before
             action = ADVICE if rejections or zeros else _advice(trainer)
-            self._store_warnings(trainer, [self._name_faulty(found, action)])
+            self._reporter.store_warnings(trainer, [self._name_faulty(found, action)])
         for worker in new:
             self.named.append(worker)
             advice = _advice(trainer)
@@ -293,7 +300,7 @@ class ByzantineMonitor(Monitor):
         unit = self._unit.replace("_", "-")
         return f"weight, distance and rejections of each {unit}" + detail(alarm)
 
-    def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+    def compute_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Return which workers stand out, and why."""
         tally = self.tally
         shares = self.tally.shares()
@@ -344,7 +351,7 @@ class ByzantineMonitor(Monitor):
             summary = "the workers cannot be judged."
             finding = Finding(severity="info", code="workers_inconclusive", summary=summary)
             if self.tally.num_measured:
-                return self._with_too_few(finding, trainer, num_compared, enough)
+                return with_too_few(finding, trainer, self._schedule, num_compared, enough)
             why = f"It could compare {num_compared} of the steps, too few to show a difference."
             return with_caveat(finding, why)
         summary = f"no worker stands out in the {num_compared} steps compared"

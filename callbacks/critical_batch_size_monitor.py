@@ -20,11 +20,15 @@ from lightning_sgd.callbacks._monitoring.collected import Collected
 from lightning_sgd.callbacks._monitoring.extra_batches import can_draw
 from lightning_sgd.callbacks._monitoring.figures import label_plainly
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector
+from lightning_sgd.callbacks._monitoring.gradient_monitor import (
+    FREE_SECONDS,
+    GradientMonitor,
+    Source,
+)
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
 from lightning_sgd.callbacks._monitoring.messages import not_measured
 from lightning_sgd.callbacks._monitoring.recorders._example_source import ASSUMPTION, Examples
 from lightning_sgd.callbacks._monitoring.recorders.noise_recorder import NoiseRecorder
-from lightning_sgd.callbacks._monitoring.step_monitor import FREE_SECONDS, Source, StepMonitor
 from lightning_sgd.callbacks._monitoring.zero_gradients import ZeroStreak, has_nonzero_gradient
 from lightning_sgd.functional.noise.noise_scale import (
     GradientNoise,
@@ -58,7 +62,7 @@ MAX_RECORDED = 16384
 
 
 @check_arguments
-class CriticalBatchSizeMonitor(StepMonitor):
+class CriticalBatchSizeMonitor(GradientMonitor):
     r"""Log the gradient noise scale, a lower estimate of the critical batch size, and recommend a batch size.
 
     Several gradients :math:`g_i` of b samples each are taken at the current weights. Products of two of them have the
@@ -138,11 +142,11 @@ class CriticalBatchSizeMonitor(StepMonitor):
         "critical_batch_size/gradient_sq",
         "critical_batch_size/noise_scale/*",
     )
-    figure_stem = "critical_batch_size"
-    figure_key = "critical_batch_size/figure"
-    headline = "noise_scale"
+    _figure_stem = "critical_batch_size"
+    _figure_key = "critical_batch_size/figure"
+    _headline = "noise_scale"
     min_final_gradients = 8
-    collector_interval = 100
+    _default_every_n_steps = 100
     _pools_passes = True
     _recorder: NoiseRecorder | Collected
     _rule: _Rule = None
@@ -167,7 +171,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
         source: Source = "auto",
     ) -> None:
         wants_passes = (num_batches, batch_size, train_mode, loss_fn) != (16, None, True, None)
-        chosen = self.choose_source(source, wants_passes=wants_passes)
+        chosen = self._choose_source(source, wants_passes=wants_passes)
         self._num_recorded = num_coordinates and min(num_coordinates, MAX_RECORDED)
         remedy = "Noise is measured by differences between gradients; the default is 16."
         expect(num_batches >= 2, "num_batches", "at least 2", num_batches, remedy)
@@ -185,15 +189,15 @@ class CriticalBatchSizeMonitor(StepMonitor):
         """The noise scale over the last measurements; ``None`` before the first one."""
         return self._scale_of("") if self._looks.get("") else None
 
-    def make_recorder(self) -> NoiseRecorder:
+    def _make_recorder(self) -> NoiseRecorder:
         """Create the sums over training steps."""
         return NoiseRecorder(
             self._num_recorded, self.log_layers, self.collector.seed, self._can_draw
         )
 
-    def more_gradients(self) -> str:
+    def _more_gradients(self) -> str:
         """Return what to change for a narrower interval."""
-        remedy = super().more_gradients()
+        remedy = super()._more_gradients()
         if not self._recorder.is_auto:
             return remedy
         return f"use a larger batch or {remedy}" if remedy else "use a larger batch"
@@ -206,9 +210,9 @@ class CriticalBatchSizeMonitor(StepMonitor):
         self._trainable: list[str] = []
         self._looks: dict[str, list[GradientNoise]] = {}  # by parameter; "" for all of them
 
-    def identity(self) -> dict[str, Any]:
+    def _identity(self) -> dict[str, Any]:
         """Return the settings of the sample, the window and the interval."""
-        settings = super().identity()
+        settings = super()._identity()
         interval = settings.pop("interval")
         return {**settings, "window": self.window, "interval": interval}
 
@@ -221,7 +225,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
             self._rule = "Adam"
         else:
             self._rule = None
-        estimate = self._recorder.estimate_noise(trainer, self._is_final)
+        estimate = self._recorder.estimate_noise(trainer, self._schedule.is_final)
         if estimate is None:
             return {}
         step = estimate.step
@@ -235,7 +239,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
         is_zero = estimate.noises[""].trace == estimate.noises[""].gradient_sq == 0
         self._has_gradient = is_zero and has_nonzero_gradient(pl_module)
         # Not in the first steps of training, where the noise scale is small but soon grows.
-        is_late = step >= NUM_REVIEWED and len(self._looks[""]) >= 3 and not self._is_final
+        is_late = step >= NUM_REVIEWED and len(self._looks[""]) >= 3 and not self._schedule.is_final
         is_small = is_late and self._scale_of("").high < estimate.batch_size
         if self._recorder.review(trainer, weighted_noise(self._looks[""]), is_small):
             return values
@@ -245,10 +249,11 @@ class CriticalBatchSizeMonitor(StepMonitor):
 
     def _describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> MessageLike:
         """Return how many gradients are collected."""
-        return "noise scale from " + super()._describe_sample(trainer, pl_module)
+        return "noise scale from " + self._recorder.describe(trainer)
 
-    def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
-        return self._find_same_data() or super()._make_findings(trainer, pl_module)
+    def compute_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+        """Return the batch size to use, or that all ranks read the same data."""
+        return self._find_same_data() or super().compute_findings(trainer, pl_module)
 
     def _interpret_so_far(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         return self._find_same_data() or super()._interpret_so_far(trainer, pl_module)
@@ -278,7 +283,9 @@ class CriticalBatchSizeMonitor(StepMonitor):
         else:
             finding = judge_batch_size(scale, size, self._rule, found)
             if math.isinf(scale.high) or _advised(scale, size) is None:
-                finding = with_advice(finding, f"For a narrower interval, {self.more_gradients()}.")
+                finding = with_advice(
+                    finding, f"For a narrower interval, {self._more_gradients()}."
+                )
 
         when = (
             f"at step {times[-1]}" if len(times) == 1 else f"over steps {times[0]} to {times[-1]}"
@@ -300,7 +307,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
         Raises:
             ModuleNotFoundError: If matplotlib is not installed.
         """
-        self.fetch_results()
+        self._fetch_results()
         return draw_batch_sizes(self.times, self.values, self.batch_of_step)
 
     def state_dict(self) -> dict[str, Any]:
@@ -339,14 +346,16 @@ class CriticalBatchSizeMonitor(StepMonitor):
             return [streak.finding()]
         return self._find_same_data() or super()._find_warnings(trainer, pl_module)
 
-    def _agreed_progress(self, trainer: Trainer) -> tuple[float, float]:
-        """Add the training time that would pay for a few seconds, so that a fast model gets all its points."""
-        seconds, progress = super()._agreed_progress(trainer)
-        if self._recorder.is_auto and (budget := self.schedule.max_overhead):
-            # Passes are spread over the run, because only its second half is pooled.
-            free = FREE_PASSES * (progress or 1.0) if self._recorder.takes_passes else FREE_SECONDS
-            seconds += free / budget
-        return seconds, progress
+    def _plan(self, trainer: Trainer) -> None:
+        """Allow a few seconds beyond the budget, so that a fast model gets all its points."""
+        super()._plan(trainer)
+        schedule = self._schedule
+        schedule.free_seconds = 0.0
+        schedule.spread_seconds = 0.0
+        if self._recorder.is_auto and self._recorder.takes_passes:
+            schedule.spread_seconds = FREE_PASSES  # only the second half of the run is pooled
+        elif self._recorder.is_auto:
+            schedule.free_seconds = FREE_SECONDS
 
     @property
     def _is_per_example(self) -> bool:
@@ -366,7 +375,7 @@ class CriticalBatchSizeMonitor(StepMonitor):
             self._looks.clear()
         self._trainable = trainable
         window = self.window * (WINDOW_FACTOR if self._recorder.is_auto else 1)
-        oldest = step // 2 if self._has_default_interval else 0
+        oldest = step // 2 if self._schedule.has_default_interval else 0
         num_kept = min(sum(time >= oldest for time in self.times), window - 1)
         for estimates in self._looks.values():
             if is_repeat:

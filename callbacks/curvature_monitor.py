@@ -67,7 +67,9 @@ class CurvatureMonitor(Monitor):
         "ml_bfgs/norm_ratio",
         "ml_bfgs/cosine",
     )
-    measures_weights = False
+    _measures_weights = False
+    _default_every_n_steps = 50
+    _saves_measurements = False
 
     def __init__(
         self,
@@ -75,7 +77,9 @@ class CurvatureMonitor(Monitor):
         every_n_epochs: int | None = None,
         max_overhead: float | None = 0.01,
     ) -> None:
-        super().__init__(every_n_steps, every_n_epochs, max_overhead, default_every_n_steps=50)
+        super().__init__(
+            every_n_steps=every_n_steps, every_n_epochs=every_n_epochs, max_overhead=max_overhead
+        )
 
     def measure(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Read the optimizer's curvature statistics."""
@@ -108,7 +112,7 @@ class CurvatureMonitor(Monitor):
         first = min(2 * group["curvature_every_n_steps"] for group in optimizer.param_groups)
         return f"curvature pairs and directions of MLBFGS, whose first pair comes with step {first}"
 
-    def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+    def compute_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Return how many pairs were found and used."""
         stats = _stats(trainer)
         if stats is None:

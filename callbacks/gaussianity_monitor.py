@@ -145,9 +145,9 @@ class GaussianityMonitor(GradientMonitor):
         "gaussianity/effective_dimension",
         "gaussianity/rejected/*",
     )
-    figure_stem = "gaussianity"
-    figure_key = "gaussianity/quantiles"
-    headline = "rejected"
+    _figure_stem = "gaussianity"
+    _figure_key = "gaussianity/quantiles"
+    _headline = "rejected"
     min_gradients = MIN_GRADIENTS
     min_final_gradients = 3 * MIN_GRADIENTS
 
@@ -190,17 +190,18 @@ class GaussianityMonitor(GradientMonitor):
 
     def reset(self) -> None:
         """Clear the results."""
+        super().reset()
         self.history = GaussianityHistory()
 
-    def identity(self) -> dict[str, Any]:
+    def _identity(self) -> dict[str, Any]:
         """Return the settings of sample and tests, and the interval."""
-        settings = super().identity()
+        settings = super()._identity()
         interval = settings.pop("interval")
         return {**settings, **asdict(self.settings), "interval": interval}
 
     def measure(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Collect gradients, and test their noise."""
-        sample = self.collector.sample(trainer, pl_module, budget=self)
+        sample = self.collector.sample(trainer, pl_module, monitor=self)
         if sample is None or len(sample.rows) < MIN_GRADIENTS:
             return {}
         generator = torch.Generator().manual_seed(self.seed)
@@ -213,20 +214,20 @@ class GaussianityMonitor(GradientMonitor):
         named = {f"rejected/{name}": share for name, share in found.layers.items()}
         return {f"gaussianity/{name}": value for name, value in (found.values | named).items()}
 
-    def obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
+    def _obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
         """Return the reason why nothing can be tested; ``None`` if there is none."""
         steps = None if self._unsupported else self.collector.steps
         if steps is not None and (num := steps.num_gradients(trainer)) < MIN_GRADIENTS:
             return (
                 f"a step has {num} gradients and the tests need {MIN_GRADIENTS}; use source='extra'"
             )
-        return super().obstacle(trainer, pl_module)
+        return super()._obstacle(trainer, pl_module)
 
     def _describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> MessageLike:
         """Return how many gradients are collected, and how many directions tested."""
         tests = self.settings.num_directions
         num = min(tests, self.collector.coordinates(pl_module).num_coordinates)
-        collected = super()._describe_sample(trainer, pl_module)
+        collected = self._recorder.describe(trainer)
         tested = detail(f", {tests} random directions and {num} coordinates tested")
         return detail("", "tests ") + collected + tested
 
@@ -235,9 +236,9 @@ class GaussianityMonitor(GradientMonitor):
         finding = self.history._finding(self.settings)
         if self.history.verdicts[-1] == "not Gaussian":
             finding = with_advice(finding, "TailIndexMonitor shows whether it is heavy-tailed.")
-        elif self.size < self.schedule.sizes.full:
-            finding = with_details(finding, f"The test used {self.size} gradients.")
-            finding = with_advice(finding, f"For more power, {self.more_gradients()}.")
+        elif self._schedule.size < self._schedule.budget.sizes.full:
+            finding = with_details(finding, f"The test used {self._schedule.size} gradients.")
+            finding = with_advice(finding, f"For more power, {self._more_gradients()}.")
         return [finding]
 
     def plot(self) -> Figure:
@@ -246,7 +247,7 @@ class GaussianityMonitor(GradientMonitor):
         Raises:
             ModuleNotFoundError: If matplotlib is not installed.
         """
-        self.fetch_results()
+        self._fetch_results()
         return draw_gaussianity(self.history, self.settings.level)
 
     def state_dict(self) -> dict[str, Any]:

@@ -22,6 +22,7 @@ from lightning_sgd._tensors.distributed import reduce_mean
 from lightning_sgd._tensors.shards import full_tensor, refuse_flattened_model
 from lightning_sgd.callbacks._monitoring.messages import not_measured
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
+from lightning_sgd.callbacks._monitoring.too_few import with_too_few
 from lightning_sgd.functional.step_size.biased_sgd import BiasedSGDProblem, expect_problem
 from lightning_sgd.functional.step_size.biased_sgd_plan import biased_sgd_floor
 from lightning_sgd.functional.step_size.compression import (
@@ -96,7 +97,9 @@ class GradientErrorMonitor(Monitor):
         "gradient_error/c",
         "gradient_error/floor",
     )
-    measures_weights = False
+    _measures_weights = False
+    _default_every_n_steps = 50
+    _saves_measurements = False
 
     def __init__(
         self,
@@ -109,7 +112,9 @@ class GradientErrorMonitor(Monitor):
         every_n_epochs: int | None = None,
         max_overhead: float | None = 0.01,
     ) -> None:
-        super().__init__(every_n_steps, every_n_epochs, max_overhead, default_every_n_steps=50)
+        super().__init__(
+            every_n_steps=every_n_steps, every_n_epochs=every_n_epochs, max_overhead=max_overhead
+        )
         expect(0 < quantile <= 1, "quantile", "in (0, 1]", quantile, "Use 1 to cover all.")
         expect(window >= 1, "window", "at least 1", window, "Try 100.")
         if problem is not None:
@@ -131,10 +136,10 @@ class GradientErrorMonitor(Monitor):
         self.num_overflows = 0
         self._held: dict[Tensor, Tensor | None] = {}
 
-    def identity(self) -> dict[str, Any]:
+    def _identity(self) -> dict[str, Any]:
         """Return the compressor and the interval."""
         compressor = {"compressor": self._name, "topk_fraction": self.topk_fraction}
-        return {**compressor, **super().identity()}
+        return {**compressor, **super()._identity()}
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Reject gradients that are no longer those of layers."""
@@ -203,7 +208,7 @@ class GradientErrorMonitor(Monitor):
             )
         return f"{what} {sum(param.numel() for param in params)} parameters"
 
-    def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+    def compute_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Return the error model, and what follows from it."""
         model = self.error_model()
         overflows = (
@@ -212,7 +217,7 @@ class GradientErrorMonitor(Monitor):
         num = len(self.grad_sq)
         if model is None:
             finding = not_measured(f"no gradient was measured.{overflows}")
-            return [finding if overflows else self._with_too_few(finding, trainer, num)]
+            return [finding if overflows else with_too_few(finding, trainer, self._schedule, num)]
         kinds = zip(("a relative", "an absolute"), model, strict=True)
         errors = [f"{kind} error of {error:.4g}" for kind, error in kinds if error]
         gradients = f"last {num} gradients" if num > 1 else "only gradient"
@@ -222,7 +227,7 @@ class GradientErrorMonitor(Monitor):
         details = f"The last one has cosine {self.last_cosine:.6f} with its compressed form."
         finding = result(f"{found}.{overflows}", details=details)
         if num < min(self.window, ENOUGH_MEASUREMENTS):
-            return [self._with_too_few(finding, trainer, num)]
+            return [with_too_few(finding, trainer, self._schedule, num)]
         if self.problem is None:
             return [finding]
         floor = biased_sgd_floor(self.problem, *model)

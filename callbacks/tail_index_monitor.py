@@ -20,12 +20,12 @@ from lightning_sgd.callbacks._monitoring.collected import Collected
 from lightning_sgd.callbacks._monitoring.divergence import has_diverged
 from lightning_sgd.callbacks._monitoring.figures import label_plainly
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector
+from lightning_sgd.callbacks._monitoring.gradient_monitor import GradientMonitor, Source
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
 from lightning_sgd.callbacks._monitoring.norm_findings import Clipping, divergence_finding
 from lightning_sgd.callbacks._monitoring.recorders.gradient_norms import GradientNorms
 from lightning_sgd.callbacks._monitoring.recorders.gradient_window import GradientWindow
 from lightning_sgd.callbacks._monitoring.recorders.recorder import Follower
-from lightning_sgd.callbacks._monitoring.step_monitor import Source, StepMonitor
 from lightning_sgd.functional.noise.gradient_sample import GradientSample
 from lightning_sgd.functional.noise.gradient_tail_index import (
     gradient_tail_index,
@@ -59,7 +59,7 @@ MAX_RECORDED = 1024
 
 
 @check_arguments
-class TailIndexMonitor(StepMonitor):
+class TailIndexMonitor(GradientMonitor):
     r"""Log the tail index of gradient noise, and checks of whether that number can be trusted.
 
     The gradients of the last 64 steps are compared, or those of extra batches. If their noise were symmetric α-stable,
@@ -141,9 +141,9 @@ class TailIndexMonitor(StepMonitor):
         "tail_index/zero_fraction",
         "tail_index/coordinate/*",
     )
-    figure_stem = "tail_index"
-    figure_key = "tail_index/profile"
-    headline = "pooled"
+    _figure_stem = "tail_index"
+    _figure_key = "tail_index/profile"
+    _headline = "pooled"
     min_gradients = 4
     min_final_gradients = 16
     num_sample_copies = 12
@@ -169,7 +169,7 @@ class TailIndexMonitor(StepMonitor):
         wants_passes = (
             num_batches != 64 or batch_size is not None or not train_mode or loss_fn is not None
         )
-        chosen = self.choose_source(source, wants_passes=wants_passes)
+        chosen = self._choose_source(source, wants_passes=wants_passes)
         self._num_recorded = None if num_coordinates is None else min(num_coordinates, MAX_RECORDED)
         remedy = "Noise is measured by differences between gradients; the default is 64."
         expect(num_batches >= 2, "num_batches", "at least 2", num_batches, remedy)
@@ -186,7 +186,7 @@ class TailIndexMonitor(StepMonitor):
         """By index of the optimizer, the ``spikes`` and the ``clip_value``."""
         return self._norms.histories
 
-    def make_recorder(self) -> GradientWindow:
+    def _make_recorder(self) -> GradientWindow:
         """Create the window of successive gradients."""
         return GradientWindow(self._num_recorded, self.seed)
 
@@ -200,7 +200,7 @@ class TailIndexMonitor(StepMonitor):
     def measure(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Collect gradients, and estimate the tail index of their noise."""
         self._norms.update(trainer)
-        found = self._analyze(self._recorder.sample(trainer, self._is_final))
+        found = self._analyze(self._recorder.sample(trainer, self._schedule.is_final))
         if self._recorder.is_successive:  # only rank 0 has the sample
             found = json.loads(gather_texts(trainer, json.dumps(found))[0])
         if not found:
@@ -221,15 +221,17 @@ class TailIndexMonitor(StepMonitor):
             self._pace(trainer)
             self._warn_of_findings(trainer, pl_module)
 
-    def _conclude(self, trainer: Trainer, pl_module: LightningModule) -> tuple[list[Finding], str]:
+    def _final_results(
+        self, trainer: Trainer, pl_module: LightningModule
+    ) -> tuple[list[Finding], str]:
         """Include the steps since the last measurement."""
         self._norms.update(trainer)
-        findings, files = super()._conclude(trainer, pl_module)
+        findings, files = super()._final_results(trainer, pl_module)
         return self._with_norms(findings, trainer), files
 
     def _describe_sample(self, trainer: Trainer, pl_module: LightningModule) -> MessageLike:
         """Name the source."""
-        return "tail index from " + super()._describe_sample(trainer, pl_module)
+        return "tail index from " + self._recorder.describe(trainer)
 
     def _interpret_history(self) -> list[Finding]:
         """Return how heavy the tails are, and what each optimizer's norms say about clipping."""
@@ -290,10 +292,10 @@ class TailIndexMonitor(StepMonitor):
             return [self._zero_finding(min(self._norms.zeros))]
         return super()._find_warnings(trainer, pl_module)
 
-    def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+    def compute_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Return what was found, given how the run clips."""
         self._clipping = Clipping.of(trainer)
-        return super()._make_findings(trainer, pl_module)
+        return super().compute_findings(trainer, pl_module)
 
     def _find_divergence(self, trainer: Trainer, *, is_local: bool) -> Finding | None:
         """Say since when the gradient norm is not finite, if that is known."""
@@ -326,9 +328,9 @@ class TailIndexMonitor(StepMonitor):
             values={"alpha": _index_or_nan(alpha), "standard_error": error, "step": self.times[-1]},
         )
         if code == "tails_inconclusive":
-            return with_advice(finding, f"For more gradients, {self.more_gradients()}.")
+            return with_advice(finding, f"For more gradients, {self._more_gradients()}.")
         if code == "moderate_tails":
-            return with_details(finding, f"For a smaller error, {self.more_gradients()}.")
+            return with_details(finding, f"For a smaller error, {self._more_gradients()}.")
         return finding
 
     def _interpret(self, alpha: float, error: float) -> tuple[str, str]:
@@ -356,7 +358,7 @@ class TailIndexMonitor(StepMonitor):
         Raises:
             ModuleNotFoundError: If matplotlib is not installed.
         """
-        self.fetch_results()
+        self._fetch_results()
         curves = {name: self.values.get(name, []) for name in CURVES}
         return draw_tail_index(self.times, curves, self.profiles)
 

@@ -21,6 +21,7 @@ from lightning_sgd._tensors.shards import free_gathered_weights, full_tensor, re
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
 from lightning_sgd.callbacks._monitoring.messages import not_measured
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
+from lightning_sgd.callbacks._monitoring.too_few import describe_too_few
 from lightning_sgd.functional.layers import is_transposed_linear, plain_name
 from lightning_sgd.functional.spectra.weight_matrices import (
     WeightMatrix,
@@ -102,7 +103,8 @@ class TeacherAlignmentMonitor(Monitor):
         f"{KEY}/far_mass",
         f"{KEY}/neuron_error",
     )
-    has_history: ClassVar[bool] = True
+    _has_history = True
+    _default_every_n_steps = 100
 
     def __init__(
         self,
@@ -116,7 +118,9 @@ class TeacherAlignmentMonitor(Monitor):
         max_overhead: float | None = 0.01,
         save_figure: bool = True,
     ) -> None:
-        super().__init__(every_n_steps, every_n_epochs, max_overhead, default_every_n_steps=100)
+        super().__init__(
+            every_n_steps=every_n_steps, every_n_epochs=every_n_epochs, max_overhead=max_overhead
+        )
         largest = math.pi / 2 if up_to_sign else math.pi
         expect(
             0 < angle_threshold < largest,
@@ -139,16 +143,16 @@ class TeacherAlignmentMonitor(Monitor):
         self.summary = TimeSeries()
         self._first: Tensor | None = None
 
-    def identity(self) -> dict[str, Any]:
+    def _identity(self) -> dict[str, Any]:
         """Return what is compared, and the interval."""
         names = {"weights": self.weights, "teacher": self.teacher, "ckpt": self.teacher_ckpt}
-        return {**super().identity(), **names, "up_to_sign": self.up_to_sign}
+        return {**super()._identity(), **names, "up_to_sign": self.up_to_sign}
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Find the layer."""
         super().on_fit_start(trainer, pl_module)
         refuse_flattened_model(pl_module, "TeacherAlignmentMonitor")
-        with self.inferring(self.weights, self.teacher, self.teacher_ckpt):
+        with self._inferring(self.weights, self.teacher, self.teacher_ckpt):
             self._layer = find_layer(pl_module, self.weights)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -190,7 +194,7 @@ class TeacherAlignmentMonitor(Monitor):
         num_students, num_teachers = self._layer.shape[0], len(self._reference)
         return f"angles of the {num_students} neurons of `{self._layer.name}` to the {num_teachers} of {self._source}"
 
-    def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+    def compute_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Return how the largest angle changed, and how many teachers are covered."""
         if not self.summary.times:
             return [not_measured("no measurements were recorded.")]
@@ -203,7 +207,9 @@ class TeacherAlignmentMonitor(Monitor):
             f"{self.summary.times[-1]}; {100 * covered:.0f}% of its {len(self._reference)} neurons are matched "
             f"within {self.angle_threshold:g} rad."
         )
-        return [with_details(result(summary), self.too_few(trainer, len(angles)))]
+        return [
+            with_details(result(summary), describe_too_few(trainer, self._schedule, len(angles)))
+        ]
 
     def _find_warnings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         if not (self.summary.times and math.isnan(self.summary.latest()[f"{KEY}/max_angle"])):
@@ -212,7 +218,7 @@ class TeacherAlignmentMonitor(Monitor):
         summary = f"training diverged: at step {step} the weights of `{self._layer.name}` were not finite."
         return [diverged(summary, action="Try a lower learning rate.", step=step)]
 
-    def publish(self, trainer: Trainer) -> str:
+    def _publish(self, trainer: Trainer) -> str:
         """Publish the figure of the angles."""
         if not self.save_figure or not self.angles.times:
             return ""
@@ -225,7 +231,7 @@ class TeacherAlignmentMonitor(Monitor):
             ModuleNotFoundError: If matplotlib is not installed.
             RuntimeError: If nothing was measured.
         """
-        self.fetch_results()
+        self._fetch_results()
         if not self.angles.times:
             raise RuntimeError("No measurements recorded. Call `plot()` after `Trainer.fit()`.")
         return self._draw()

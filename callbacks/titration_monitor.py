@@ -23,6 +23,7 @@ from lightning_sgd._tensors.batches import find_continuous_inputs, value_at
 from lightning_sgd._tensors.distributed import reduce_sum
 from lightning_sgd._tensors.model_calls import ModelCall
 from lightning_sgd._tensors.shards import refuse_sharded_model
+from lightning_sgd.callbacks._monitoring.budget import Sizes
 from lightning_sgd.callbacks._monitoring.extra_batches import (
     draws_from_all_rows,
     load_samples,
@@ -32,10 +33,10 @@ from lightning_sgd.callbacks._monitoring.extra_batches import (
 )
 from lightning_sgd.callbacks._monitoring.forward_cost import seconds_per_sample
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
-from lightning_sgd.callbacks._monitoring.messages import not_measured
+from lightning_sgd.callbacks._monitoring.messages import not_measured, with_progress
 from lightning_sgd.callbacks._monitoring.module_state import training_devices
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
-from lightning_sgd.callbacks._monitoring.schedule import Sizes
+from lightning_sgd.callbacks._monitoring.too_few import describe_too_few, with_too_few
 from lightning_sgd.functional.classification import expect_layout
 from lightning_sgd.functional.evaluation_mode import evaluating
 from lightning_sgd.functional.noise.titration import (
@@ -123,8 +124,8 @@ class TitrationMonitor(Monitor):
         "titration/top_class",
         "titration/lift",
     )
-    has_history: ClassVar[bool] = True
-    takes_passes = True
+    _has_history = True
+    _takes_passes = True
 
     def __init__(
         self,
@@ -143,7 +144,9 @@ class TitrationMonitor(Monitor):
         save_figure: bool = True,
         class_dim: int | None = None,
     ) -> None:
-        super().__init__(every_n_steps, every_n_epochs, max_overhead)
+        super().__init__(
+            every_n_steps=every_n_steps, every_n_epochs=every_n_epochs, max_overhead=max_overhead
+        )
         expect_layout(class_dim)
         self.class_dim = class_dim
         self.settings = TitrationSettings(
@@ -155,7 +158,7 @@ class TitrationMonitor(Monitor):
         self.probes = probes
         self.logits_fn = logits_fn
         self.save_figure = save_figure
-        self.schedule.sizes = Sizes(
+        self._schedule.budget.sizes = Sizes(
             num_probes, min(num_probes, _FEWEST_PROBES), min(num_probes, _FEWEST_FINAL_PROBES)
         )
         self.reset()
@@ -165,11 +168,11 @@ class TitrationMonitor(Monitor):
         self.curve: TitrationCurve | None = None
         self.history = TimeSeries()
 
-    def identity(self) -> dict[str, Any]:
+    def _identity(self) -> dict[str, Any]:
         """Return the settings of the measurement, and the interval."""
         logits_fn = getattr(self.logits_fn, "__name__", None)
         samples = {"num_probes": self.num_probes, "probes": self.probes, "logits_fn": logits_fn}
-        return {**asdict(self.settings), **samples, **super().identity()}
+        return {**asdict(self.settings), **samples, **super()._identity()}
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Reject sharded parameters: ranks make different numbers of forward passes."""
@@ -190,22 +193,22 @@ class TitrationMonitor(Monitor):
         ):
             generator = torch.Generator().manual_seed(self.settings.seed)
             batch = self._load(trainer, loader, generator)
-            with self.inferring(self.logits_fn):
+            with self._inferring(self.logits_fn):
                 model, probes = self._probes(pl_module, batch, generator)
-                if self.schedule.begin is None:
+                if self._schedule.budget.begin is None:
                     self._announce_cost(trainer, model, probes)
             if self._unsupported:
                 return {}
             scale = input_scale(probes)
             ranks = (trainer.global_rank, trainer.world_size)
-            num = math.ceil(len(probes) * self.size / self.num_probes)
+            num = math.ceil(len(probes) * self._schedule.size / self.num_probes)
             found = noisy_predictions(
                 model.for_rows(torch.arange(num), len(probes)),
                 probes[:num],
                 scale,
                 self.settings,
                 *ranks,
-                progress=lambda passes: self.progress(passes, len(passes)),
+                progress=lambda passes: with_progress(self, passes, len(passes)),
                 class_dim=self.class_dim,
             )
         # Rows of other ranks are zero.
@@ -228,7 +231,7 @@ class TitrationMonitor(Monitor):
         num_noisy = len(self.settings.sigmas) * self.settings.repeats
         rows = torch.arange(min(len(probes), self.settings.batch_size, _FEWEST_FINAL_PROBES))
         seconds = seconds_per_sample(model.for_rows(rows, len(probes)), probes[rows])
-        self.expect_cost(trainer, seconds * len(probes) * (1 + num_noisy / trainer.world_size), 0)
+        self._expect_cost(trainer, seconds * len(probes) * (1 + num_noisy / trainer.world_size), 0)
 
     def _load(self, trainer: Trainer, loader: DataLoader[Any], generator: torch.Generator) -> Any:
         """Load the same samples on every rank and at every measurement."""
@@ -248,7 +251,7 @@ class TitrationMonitor(Monitor):
             inputs = noise_probes(self.num_probes, tuple(inputs.shape[1:]), generator).to(inputs)
         return model, inputs
 
-    def obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
+    def _obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
         """Return the reason why there are no samples; ``None`` if there is none."""
         loader = _validation_loader(trainer)
         remedy = "pass a plain `DataLoader` over a map-style data set to `fit` as `val_dataloaders`"
@@ -269,11 +272,11 @@ class TitrationMonitor(Monitor):
             f"{len(self.settings.sigmas)} levels from {low:g} to {high:g} standard deviations"
         )
 
-    def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+    def compute_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Return the top class under strong noise, and the model's sensitivity to noise."""
         if (curve := self.curve) is None:
             finding = not_measured("no response to noise was measured.")
-            return [self._with_too_few(finding, trainer, 0)]
+            return [with_too_few(finding, trainer, self._schedule, 0)]
         step = self.history.times[-1]
         sensitive = f"Noise sensitivity: mean score {curve.area:.3f}, the fraction of confidently changed predictions."
         if math.isnan(curve.area):
@@ -291,9 +294,13 @@ class TitrationMonitor(Monitor):
                 action="Clean models also favor a class: to screen for a backdoor, run `lightning-sgd scan`.",
                 details=f"{lift} {sensitive}",
             )
-        return [with_details(finding, self.too_few(trainer, len(self.history.times)))]
+        return [
+            with_details(
+                finding, describe_too_few(trainer, self._schedule, len(self.history.times))
+            )
+        ]
 
-    def publish(self, trainer: Trainer) -> str:
+    def _publish(self, trainer: Trainer) -> str:
         """Publish the figure, if there is something to draw."""
         if not self.save_figure or self.curve is None:
             return ""
@@ -306,7 +313,7 @@ class TitrationMonitor(Monitor):
             ModuleNotFoundError: If matplotlib is not installed.
             RuntimeError: If nothing was measured.
         """
-        self.fetch_results()
+        self._fetch_results()
         if self.curve is None:
             raise RuntimeError("No measurements recorded. Call `plot()` after `Trainer.fit()`.")
         return draw_titration(self.curve)

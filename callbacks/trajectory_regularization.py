@@ -22,7 +22,7 @@ from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, result
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.protocols import refuse_cut_gradients
-from lightning_sgd._run.reporter import Reporter, ResultStore, report_findings
+from lightning_sgd._run.reporter import HasFindings, Reporter
 from lightning_sgd.functional.optim.tra import (
     InnerDecay,
     inner_step_size,
@@ -38,7 +38,7 @@ from lightning_sgd.optimizers._tensors import refuse_sharded, refuse_sparse
 
 
 @check_arguments
-class TrajectoryRegularization(Reporter, TrainerCallback):
+class TrajectoryRegularization(HasFindings, TrainerCallback):
     r"""Stabilize small-batch training in stages, each with a proximal pull to its start and a decaying learning rate.
 
     Applies the method of :class:`~lightning_sgd.TRSGD` to any optimizer. A stage has ``inner_steps`` [S] optimizer
@@ -103,7 +103,7 @@ class TrajectoryRegularization(Reporter, TrainerCallback):
         self._restored: list[dict[str, Any]] | None = None
         self._loops: list[InnerLoop] = []
         self._handles: list[RemovableHandle] = []
-        self._result_store = ResultStore()
+        self._reporter = Reporter(self)
 
     @property
     def state_key(self) -> str:
@@ -128,7 +128,7 @@ class TrajectoryRegularization(Reporter, TrainerCallback):
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Refuse staged optimizers, and sharded parameters and gradients."""
-        self._clear_findings(trainer)
+        self._reporter.begin_fit(trainer)
         remedy = "Use TRSGD or TRAdam instead, or a strategy such as `ddp`."
         refuse_cut_gradients(trainer, "TrajectoryRegularization", remedy)
         for optimizer in trainer.optimizers:
@@ -154,7 +154,7 @@ class TrajectoryRegularization(Reporter, TrainerCallback):
                 loop.optimizer.register_step_pre_hook(before),
                 loop.optimizer.register_step_post_hook(after),
             ]
-        self._announce_start(trainer, self._announcement())
+        self._reporter.announce_start(trainer, self._announcement())
 
     def on_train_batch_start(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
@@ -178,7 +178,7 @@ class TrajectoryRegularization(Reporter, TrainerCallback):
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Detach from the optimizers, and announce how many stages there were."""
         self._release()
-        report_findings(trainer, self, self._findings_so_far(trainer))
+        self._reporter.report(trainer, self._findings_so_far(trainer))
 
     def _findings_so_far(self, trainer: Trainer) -> list[Finding]:
         steps = sum(loop.num_steps for loop in self._loops)

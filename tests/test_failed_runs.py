@@ -37,7 +37,6 @@ from lightning_sgd import (
 )
 from lightning_sgd._run import failure
 from lightning_sgd._run.rank_findings import leave_findings
-from lightning_sgd.callbacks._monitoring.gradient_monitor import GradientMonitor
 from lightning_sgd.report import report
 from lightning_sgd.report.findings import read_findings
 
@@ -208,7 +207,7 @@ def test_a_checkpoint_that_fails_does_not_cost_the_findings(tmp_path):
 def test_findings_that_fail_leave_the_error_and_the_other_findings(
     tmp_path, monkeypatch, filter_action
 ):
-    monkeypatch.setattr(HardSampleMonitor, "_make_findings", raising(KeyError("ours")))
+    monkeypatch.setattr(HardSampleMonitor, "compute_findings", raising(KeyError("ours")))
     error, monitor = ValueError("theirs"), rank_monitor()
     run = logging_trainer(tmp_path, HardSampleMonitor(), monitor, At(30, raising(error)))
     with warnings.catch_warnings(record=True) as caught:
@@ -322,34 +321,18 @@ def test_a_test_that_fails_inside_a_hook_which_catches_that_is_no_failure(tmp_pa
     assert stored(tmp_path)["run"]["status"] == "finished"
 
 
-def test_a_subclass_is_not_asked_for_a_message_that_may_communicate(tmp_path):
-    calls = []
-
+def test_a_subclass_adds_its_finding_to_those_of_a_failed_run(tmp_path):
     class Own(RankMonitor):
-        def describe_end(self, trainer, pl_module):
-            calls.append(trainer.strategy.reduce(1))
+        def compute_findings(self, trainer, pl_module):
+            own = Finding(severity="info", code="mine", summary="it is mine.")
+            return [*super().compute_findings(trainer, pl_module), own]
 
     monitor = Own(min_side=2, every_n_steps=5, max_overhead=None)
     with pytest.raises(ValueError, match="theirs"):
         logging_trainer(tmp_path, monitor, At(30, raising(ValueError("theirs")))).fit(
             Model(), loader()
         )
-    assert (calls, codes(monitor)) == ([], ["no_collapse"])
-
-
-def test_a_gradient_monitor_with_only_its_own_message_causes_no_warning(tmp_path):
-    class Own(TailIndexMonitor):
-        _interpret_history = GradientMonitor._interpret_history
-
-        def describe_end(self, trainer, pl_module):
-            return "done."
-
-    run = logging_trainer(tmp_path, Own(max_overhead=None), At(30, raising(ValueError("theirs"))))
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.filterwarnings("always", ".* has no closing findings")
-        with pytest.raises(ValueError, match="theirs"):
-            run.fit(Model(), loader())
-    assert caught == []
+    assert codes(monitor) == ["mine", "no_collapse"]
 
 
 def test_an_error_in_the_first_step_has_no_lines_above_it(tmp_path):

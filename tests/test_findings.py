@@ -91,16 +91,10 @@ def test_a_copy_does_not_get_the_findings_of_the_originals_worker(tmp_path, monk
     assert monitor.findings
 
 
-def test_a_subclass_keeps_an_attribute_of_that_name(tmp_path):
-    class Mine(TailAveraging):
-        def __init__(self):
-            self.findings = []
-            self.findings.append("mine")
-            super().__init__()
-
-    fit(tmp_path, callback := Mine())
-    assert callback.findings == ["mine"]
-    assert list(read_findings(tmp_path).findings) == ["TailAveraging"]
+@pytest.mark.parametrize("kind", [TailAveraging, RankMonitor, LocalSGDStrategy])
+def test_findings_cannot_be_assigned(kind):
+    with pytest.raises(AttributeError, match="findings"):
+        kind().findings = []
 
 
 def test_the_advice_of_the_start_stays_a_finding(tmp_path, monkeypatch, caplog):
@@ -138,6 +132,9 @@ def test_a_subclass_keeps_its_name_and_gets_its_own_files(tmp_path):
     run = fit(tmp_path, HardSampleMonitor(), Mine())
     assert list(read_findings(tmp_path).plugins) == ["HardSampleMonitor", "Mine"]
     assert {"hard_samples/scored", "hard_samples_2/scored"} <= set(run.callback_metrics)
+    _, section = sections(read_run(tmp_path).metrics, read_findings(tmp_path))
+    assert "hard_samples_2/scored" in section.metrics
+    assert "hard_samples/scored" not in section.metrics
     assert {file.suffix for file in tmp_path.glob("hard_samples_2.*")} == {".csv", ".json", ".pt"}
 
 
@@ -201,7 +198,7 @@ def test_the_guide_lists_every_code():
     listed = set(re.findall(r"`(\w+)`", " ".join(cells)))
     folders = "callbacks", "strategies", "lightning_sgd/_run"
     source = "".join(x.read_text("utf-8") for each in folders for x in (ROOT / each).rglob("*.py"))
-    assert set(re.findall(r'\bcode ?==? ?"(\w+)"', source)) | {"custom"} == listed
+    assert set(re.findall(r'\bcode ?==? ?"(\w+)"', source)) == listed
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")

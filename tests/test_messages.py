@@ -3,25 +3,22 @@
 from __future__ import annotations
 
 import json
-from functools import partial, wraps
+from functools import partial
 
 import pytest
 import torch
-import yaml
 from lightning.pytorch import seed_everything
 from lightning.pytorch.loggers import CSVLogger
 from support.terminal import Transcript, check_layout
 from support.training import Regression, TwoOptimizers, batches, trainer
 
 from lightning_sgd import (
-    ByzantineStrategy,
     CriticalBatchSizeMonitor,
+    Finding,
     GaussianityMonitor,
     HardSampleMonitor,
     NoEffectWarning,
-    OverlapLocalSGDStrategy,
     RankMonitor,
-    ShardedStepStrategy,
     StochasticSignStrategy,
     TailIndexMonitor,
 )
@@ -58,53 +55,6 @@ def test_a_warning_comes_first_and_a_setting_has_its_own_line():
     assert (
         full_text(findings) == "training diverged. Stop. It waits. Stored. Try: `strategy: x  # y`."
     )
-
-
-@pytest.mark.parametrize(
-    "kind",
-    [
-        CriticalBatchSizeMonitor,
-        GaussianityMonitor,
-        HardSampleMonitor,
-        RankMonitor,
-        TailIndexMonitor,
-    ],
-)
-def test_public_methods_return_plain_strings(tmp_path, kind):
-    class Mine(kind):
-        def describe_end(self, trainer, pl_module):  # also while the closing message is made
-            found.append(super().describe_end(trainer, pl_module))
-            return found[-1]
-
-    found, module = [], Regression(partial(torch.optim.Adam, lr=0.003))
-    monitor = Mine(save_figure=False, **({"min_side": 2} if kind is RankMonitor else {}))
-    run = trainer(tmp_path, callbacks=[monitor], max_steps=40, max_epochs=-1)
-    run.fit(module, batches())
-    found += [each(run, module) for each in (monitor.describe_start, monitor.conclude)]
-    found.append(monitor.too_few(run, 1))
-    assert {type(each) for each in found} == {str}
-    assert yaml.safe_load(yaml.safe_dump(found)) == found
-
-
-@pytest.mark.parametrize(
-    "kind",
-    [ByzantineStrategy, OverlapLocalSGDStrategy, ShardedStepStrategy, StochasticSignStrategy],
-)
-def test_a_strategy_describes_itself_in_a_plain_string(kind):
-    assert type(kind().describe()) is str
-
-
-def test_a_subclass_can_assign_the_recorder(tmp_path):
-    class Mine(TailIndexMonitor):
-        def reset(self):
-            super().reset()
-            self.recorder = None
-
-    monitor = Mine(save_figure=False)
-    trainer(tmp_path, callbacks=[monitor]).fit(Regression(sgd), batches())
-    assert monitor.times[0] == 0  # only extra passes measure before the first step
-    monitor.recorder = recorder = monitor.make_recorder()
-    assert monitor.recorder is recorder
 
 
 def test_two_lines_break_between_sentences():
@@ -162,63 +112,37 @@ def test_the_warning_of_an_idle_monitor_is_not_repeated(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "name",
+    "kind",
     [
-        "describe_start",
-        "describe_sample",
-        "describe_findings",
-        "describe_end",
-        "conclude",
-        "publish",
-        "too_few",
+        CriticalBatchSizeMonitor,
+        GaussianityMonitor,
+        HardSampleMonitor,
+        RankMonitor,
+        TailIndexMonitor,
     ],
 )
-def test_what_a_subclass_returns_is_printed_whole(tmp_path, caplog, name):
-    returned = []
+def test_a_subclass_adds_a_finding(tmp_path, caplog, kind):
+    note = Finding(severity="info", code="mine", summary="my note.")
 
-    def override(self, *args):
-        returned.append(getattr(super(kind, self), name)(*args) + " My long note." * 10)
-        return returned[-1]
+    class Mine(kind):
+        def compute_findings(self, trainer, pl_module):
+            return [*super().compute_findings(trainer, pl_module), note]
 
-    kind = type("Mine", (TailIndexMonitor,), {name: override})
-    monitors = [
-        each(source="extra", save_figure=False, max_overhead=None)
-        for each in (kind, TailIndexMonitor)
-    ]
-    trainer(tmp_path, callbacks=monitors).fit(Regression(sgd), batches())
-    (text,) = returned
-    assert text in caplog.text
-    assert ".." not in caplog.text
-    mine, plain = (
-        [(x.code, x.values) for x in each.findings if x.code != "custom"] for each in monitors
-    )
+    settings = {"min_side": 2} if kind is RankMonitor else {}
+    monitors = [each(save_figure=False, max_overhead=None, **settings) for each in (Mine, kind)]
+    run = trainer(tmp_path, callbacks=monitors, max_steps=40, max_epochs=-1)
+    run.fit(Regression(partial(torch.optim.Adam, lr=0.003)), batches())
+    mine, plain = ([(x.code, x.values) for x in each.findings] for each in monitors)
+    mine.remove(("mine", {}))
     assert mine == plain != []
+    assert "my note." in caplog.text.lower()
 
 
-def test_a_wrapper_on_the_instance_is_printed_whole(tmp_path, caplog):
-    monitor = RankMonitor(min_side=2, save_figure=False)
-    monitor.describe_end = wraps(monitor.describe_end)(lambda *_: "a  table\nof mine")
-    trainer(tmp_path, callbacks=[monitor]).fit(Regression(sgd), batches())
-    assert "RankMonitor: a  table\nof mine" in caplog.messages
-    assert [each.code for each in monitor.findings] == ["custom"]
-
-
-def test_the_description_of_a_strategys_subclass_is_printed_whole(tmp_path, caplog):
+@pytest.mark.usefixtures("verbose")
+def test_a_strategys_subclass_extends_its_description(tmp_path, caplog):
     class Mine(StochasticSignStrategy):
         def describe(self):
-            return super().describe() + ", and mine" * 10
+            return super().describe() + ", and mine"
 
-    run = trainer(tmp_path, strategy=Mine())
-    run.fit(Regression(sgd), batches())
-    assert run.strategy.describe() in caplog.text
-
-
-@pytest.mark.filterwarnings("error::lightning_sgd.NoEffectWarning")
-def test_a_final_period_does_not_make_a_monitor_idle(tmp_path, caplog):
-    class Mine(RankMonitor):
-        def describe_start(self, trainer, pl_module):
-            return "Measures the rank."
-
-    run = trainer(tmp_path, callbacks=[Mine(min_side=2, save_figure=False)])
-    run.fit(Regression(sgd), batches())
-    assert "Mine: Measures the rank." in caplog.messages
+    trainer(tmp_path, strategy=Mine()).fit(Regression(sgd), batches())
+    assert f"{StochasticSignStrategy().describe()}, and mine" in caplog.text

@@ -144,7 +144,7 @@ def test_overlap_that_0_7_0_has_pickled_compensates_as_it_did(case, is_measured,
 def test_attributes_that_0_7_0_has_pickled_under_other_names_keep_their_values():
     with zipfile.ZipFile(Path(__file__).parent / "checkpoints/efd5bfb9/plugins.zip") as archive:
         strategy = pickle.loads(archive.read("LocalSGDStrategy/used"))
-        schedule = pickle.loads(archive.read("RankMonitor/used")).schedule
+        schedule = pickle.loads(archive.read("RankMonitor/used"))._schedule.budget
     assert strategy.averaged_model.is_closed
     assert "common_model" not in vars(strategy)
     assert schedule.has_cheap_measurement

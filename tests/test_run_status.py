@@ -158,7 +158,9 @@ def test_the_folder_of_a_finished_run_stays_unless_it_was_killed_at_the_end(tmp_
 
 def test_a_checkpoint_keeps_a_warning_that_the_state_of_a_strategy_lacks(tmp_path):
     warning = Finding(severity="warning", code="same_data", summary="so.", action="Split them.")
-    warn = LambdaCallback(on_train_epoch_start=lambda run, _: run.strategy._warn_now(run, warning))
+    warn = LambdaCallback(
+        on_train_epoch_start=lambda run, _: run.strategy._reporter.warn_now(run, warning)
+    )
     for folder, checkpoint in (tmp_path, None), (tmp_path / "again", tmp_path / "last.ckpt"):
         saving = ModelCheckpoint(tmp_path, save_last=True)
         run = logging_trainer(folder, warn, saving, strategy=LocalSGDStrategy())

@@ -27,6 +27,7 @@ from torch.utils.data import StackDataset
 from benchmarks._shared import table_head
 from benchmarks.pretrained.measure import QUIET
 from lightning_sgd import CriticalBatchSizeMonitor, RankMonitor, TailIndexMonitor
+from lightning_sgd._run.finding import full_text
 from lightning_sgd.functional.noise.gradient_sample import Coordinates, GradientSample
 from lightning_sgd.functional.noise.gradient_tail_index import gradient_tail_index
 from lightning_sgd.study.idx import read_split
@@ -115,7 +116,7 @@ def overhead(module: FineTune, fashion_mnist: Path) -> Iterator[str]:
 
     training = total - sum(map(seconds, [rank, *monitors]))
     for monitor in monitors:
-        print(monitor.describe_findings())
+        print(full_text(monitor.findings))
     index, scale = reference(module, snapshots.weights)
     yield table_head(
         f"{NUM_STEPS} steps, {training:.0f} s",
@@ -137,4 +138,4 @@ def overhead(module: FineTune, fashion_mnist: Path) -> Iterator[str]:
             result = f"{found:.0f} ({low:.0f} to {high:.0f}) | {scale:.0f} | {found / scale:.2f}×"
         cost = f"{len(monitor.times)} | {seconds(monitor) / training:.1%}"
         yield f"| {type(monitor).__name__} | {source} | {cost} | {result} |"
-    yield f"| RankMonitor | | {rank.schedule.num_later + 1} | {seconds(rank) / training:.1%} | | | |"
+    yield f"| RankMonitor | | {rank._schedule.budget.num_later + 1} | {seconds(rank) / training:.1%} | | | |"

@@ -4,7 +4,7 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from torch import Tensor, nn
 
 from benchmarks.studies.other_models import SmallImages
-from lightning_sgd._run.reporter import Reporter
+from lightning_sgd._run.reporter import HasFindings
 from lightning_sgd.study.models import NUM_CLASSES
 
 
@@ -32,7 +32,7 @@ class CorrectionStart(Callback):
 
     def on_validation_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Read the findings so far, which only rank 0 has."""
-        assert isinstance(trainer.strategy, Reporter)
+        assert isinstance(trainer.strategy, HasFindings)
         for finding in trainer.strategy.findings:
             if finding.code == "skewed_data":
                 step = float(finding.values["step"])

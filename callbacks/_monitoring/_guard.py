@@ -6,17 +6,22 @@ import inspect
 import traceback
 from collections import Counter
 from collections.abc import Callable
-from typing import Any, TypeVar
+from functools import partial, wraps
+from typing import Any, Protocol, TypeVar
 
-from lightning.pytorch import Trainer
+from lightning.pytorch import Callback, Trainer
 
 from lightning_sgd._inputs._errors import is_internal, is_out_of_memory
 from lightning_sgd._inputs.validation import warn_no_effect
 from lightning_sgd._lightning.namespaces import KNOWN_PACKAGES
+from lightning_sgd._run.observer import observe
+from lightning_sgd._run.preflight import preflight
+from lightning_sgd._run.run import Run
 from lightning_sgd._system.terminal import printable
 from lightning_sgd._tensors._rendezvous import ACTIVE, PeerStopped, Rendezvous
 
 T = TypeVar("T")
+C = TypeVar("C", bound=type)
 
 
 class Guard:
@@ -26,6 +31,7 @@ class Guard:
 
     Attributes:
         cause: The error after which the monitor has stopped; ``None`` while it runs.
+        has_cleaned_up: Whether the stopped monitor has removed its patches.
         is_active: Whether guarded code is running.
         position: Names the current call of a hook.
         rendezvous: ``None`` on a single rank.
@@ -33,6 +39,7 @@ class Guard:
 
     def __init__(self, monitor: object, trainer: Trainer | None = None) -> None:
         self.cause: str | None = None
+        self.has_cleaned_up = False
         self.is_active = False
         self.is_set_up = trainer is not None
         self.position = ""
@@ -69,6 +76,16 @@ class Guard:
         finally:
             ACTIVE.reset(token)
 
+    def call_before_step(self, trainer: Trainer, function: Callable[..., None], *args: Any) -> None:
+        """Call a function once, when the hooks of the user have prepared the module and the next batch."""
+        request = partial(self.call, f"after {self.position}", partial(function, *args))
+        observe(trainer).requests.append(request)
+
+    def join_peers_before_step(self, trainer: Trainer) -> None:
+        """After stopping, tell the ranks that wait for this one in :meth:`call_before_step`."""
+        if self.rendezvous is not None and self.rendezvous.awaited_in == f"after {self.position}":
+            self.call_before_step(trainer, lambda: None)
+
     def attempt(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T | None:
         """Return a function's result, or ``None`` after an internal error; for hooks on tensors and modules too."""
         if self.is_active:
@@ -101,6 +118,54 @@ class Guard:
                     f"{self._name} has stopped after an internal error, and training continues: {cause}. "
                     "Please report this."
                 )
+
+
+class _Guarded(Protocol):
+    """What the guarded hooks ask of their monitor."""
+
+    _guard: Guard
+
+    def _after_stop(self, trainer: Trainer, hook: str) -> None: ...
+
+
+def guard_hooks(cls: C) -> C:
+    """Run the hooks that one of our classes defines through the monitor's guard."""
+    for name, hook in list(vars(cls).items()):
+        is_hook = name.startswith(("setup", "on_")) and hasattr(Callback, name)
+        if name in ("state_dict", "on_fit_end", "teardown"):  # also after the monitor has stopped
+            setattr(cls, name, _guarded_method(hook))
+        elif is_hook and name != "on_exception":
+            setattr(cls, name, _guarded_hook(name, hook))
+    return cls
+
+
+def _guarded_hook(name: str, hook: Callable[..., None]) -> Callable[..., None]:
+    @wraps(hook)
+    def call(self: _Guarded, trainer: Trainer, *args: Any, **kwargs: Any) -> None:
+        if self._guard.is_active:  # through `super()`
+            hook(self, trainer, *args, **kwargs)
+            return
+        # A subclass may have replaced `setup`.
+        if name == "setup" or (name == "on_fit_start" and not self._guard.is_set_up):
+            self._guard = Guard(self, trainer)
+        elif name == "on_train_start" and not Run.of(trainer).has_no_steps:
+            preflight(trainer, self)  # all ranks take part, also one whose monitor has stopped
+        bound = partial(hook, self, trainer, *args, **kwargs)
+        self._guard.call_hook(name, trainer.global_step, bound)
+        if self._guard.cause:
+            self._guard.join_peers_before_step(trainer)
+            self._after_stop(trainer, name)
+
+    return call
+
+
+def _guarded_method(method: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(method)
+    def call(self: _Guarded, *args: Any, **kwargs: Any) -> Any:
+        result = self._guard.attempt(method, self, *args, **kwargs)
+        return {} if result is None and method.__name__ == "state_dict" else result
+
+    return call
 
 
 def _overriding_modules(monitor: object) -> set[str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 from typing import Any, ClassVar, Protocol
 
 from lightning.pytorch import LightningModule, Trainer
@@ -11,6 +11,7 @@ from torch import Tensor
 
 from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._tensors.samples import has_plain_batches, loader_batch_size
+from lightning_sgd.callbacks._monitoring.budget import Sizes
 from lightning_sgd.callbacks._monitoring.extra_batches import can_draw
 from lightning_sgd.callbacks._monitoring.gradient_collector import NUM_TIMED, GradientCollector
 from lightning_sgd.callbacks._monitoring.messages import Trouble
@@ -19,7 +20,7 @@ from lightning_sgd.callbacks._monitoring.recorders.recorder import (
     NoiseEstimate,
     Recorder,
 )
-from lightning_sgd.callbacks._monitoring.schedule import MeasurementSchedule, Sizes
+from lightning_sgd.callbacks._monitoring.schedule import Schedule
 from lightning_sgd.data.effective_batch import samples_per_step
 from lightning_sgd.functional.distributed.skew import num_copies
 from lightning_sgd.functional.noise.gradient_sample import GradientSample
@@ -34,18 +35,17 @@ class Client(Protocol):
     min_final_gradients: ClassVar[int]
     num_sample_copies: ClassVar[int]
     collector: GradientCollector
-    schedule: MeasurementSchedule
-    size: int
     log_layers: bool
 
-    def obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
-        """Return why nothing can be measured."""
+    @property
+    def schedule(self) -> Schedule:
+        """It sizes the sample."""
+
+    def idle_reason(self, trainer: Trainer, pl_module: LightningModule) -> str:
+        """Return why nothing can be measured; empty if something can."""
 
     def num_affordable(self, trainer: Trainer, pass_seconds: float) -> int:
         """Return how many gradients to collect."""
-
-    def progress(self, items: Iterable[float], total: int) -> Iterator[float]:
-        """Print the progress of a slow loop."""
 
 
 class Collected(Recorder):
@@ -75,7 +75,7 @@ class Collected(Recorder):
 
     def describe(self, trainer: Trainer) -> MessageLike:
         """Say what is collected, and why ``auto`` has chosen it."""
-        num_passes = self._monitor.schedule.sizes.full
+        num_passes = self._monitor.schedule.budget.sizes.full
         collected = self.collector.describe(trainer, trainer.lightning_module, num_passes)
         return collected + (detail(f" (because {self.reason})") if self.reason else "")
 
@@ -93,7 +93,7 @@ class Collected(Recorder):
 
     def sample(self, trainer: Trainer, is_final: bool) -> GradientSample | None:
         """Return the gradients; a collective."""
-        return self.collector.sample(trainer, trainer.lightning_module, budget=self._monitor)
+        return self.collector.sample(trainer, trainer.lightning_module, monitor=self._monitor)
 
     def estimate_noise(self, trainer: Trainer, is_final: bool) -> NoiseEstimate | None:
         """Compare the gradients of the sample; a collective."""
@@ -180,7 +180,7 @@ class ExtraPasses(Collected):
 
     def remedy(self, can_take_passes: bool) -> str:
         """Name what limited the number of passes."""
-        if self._monitor.size < self._monitor.schedule.sizes.full:
+        if self._monitor.schedule.size < self._monitor.schedule.budget.sizes.full:
             return "raise `max_overhead`"
         is_short = 0 < self.collector.kept.num_seen < self.collector.kept.num_wanted
         return "raise `every_n_steps`, or train for longer" if is_short else "raise `num_batches`"
@@ -190,8 +190,8 @@ class ExtraPasses(Collected):
         if not self.keeps_batches(trainer):
             return
         kept = self.collector.kept
-        if kept.num_seen or self._monitor.obstacle(trainer, trainer.lightning_module) is None:
-            num = math.ceil(self._monitor.schedule.sizes.full / trainer.world_size)
+        if kept.num_seen or not self._monitor.idle_reason(trainer, trainer.lightning_module):
+            num = math.ceil(self._monitor.schedule.budget.sizes.full / trainer.world_size)
             ahead = math.ceil(num / trainer.accumulate_grad_batches)
             kept.add(trainer, batch, num, self._is_due_within(trainer, ahead))
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from importlib.util import find_spec
 from io import BytesIO
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from lightning.pytorch import Trainer
 
@@ -20,29 +20,27 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 
-Logged: TypeAlias = dict[str, list[list[float]]]
-"""By metric, pairs of optimizer step and value."""
 MAX_NAMED = 10
 """More curves of a panel have no legend."""
 
 
-def draw_logged(logged: Logged) -> Figure:
+def draw_measurements(measurements: Mapping[str, Mapping[int, float]]) -> Figure:
     """Draw one panel per quantity, ``method/quantity``, with a curve for each layer, rank or the like."""
     from matplotlib.figure import Figure
 
-    panels: dict[str, Logged] = {}
-    for key, pairs in logged.items():
-        panels.setdefault("/".join(key.split("/")[:2]), {})[key] = pairs
+    panels: dict[str, dict[str, Mapping[int, float]]] = {}
+    for key, by_step in measurements.items():
+        panels.setdefault("/".join(key.split("/")[:2]), {})[key] = by_step
     figure = Figure(figsize=(7.0, 0.6 + 1.7 * len(panels)), layout="constrained")
     all_axes = figure.subplots(len(panels), squeeze=False, sharex=True)[:, 0]
     for axes, (title, curves) in zip(all_axes, panels.items(), strict=True):
         layers = [key for key in curves if key != title]
         _, short = shorten_names([key.removeprefix(f"{title}/") for key in layers])
         labels = dict(zip(layers, short, strict=True))
-        for key, pairs in curves.items():
+        for key, by_step in curves.items():
             # A name is text, also with `$`, which would begin a formula.
             label = labels.get(key, key).replace("$", r"\$")
-            axes.plot(*zip(*pairs, strict=True), marker=".", label=label)
+            axes.plot(list(by_step), list(by_step.values()), marker=".", label=label)
         axes.set_title(title.replace("$", r"\$"), loc="left", fontsize="medium")
         if 1 < len(curves) <= MAX_NAMED:
             axes.legend(fontsize="small")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import AbstractContextManager, closing, nullcontext
 from itertools import islice
 from statistics import median_low
@@ -32,11 +32,11 @@ from lightning_sgd.callbacks._monitoring.extra_batches import (
     obstacle_to_extra_batches,
     side_effect_free,
 )
-from lightning_sgd.callbacks._monitoring.messages import UNCOUNTED, Trouble
+from lightning_sgd.callbacks._monitoring.messages import UNCOUNTED, Trouble, with_progress
 from lightning_sgd.callbacks._monitoring.module_state import snapshot_bytes, training_devices
 from lightning_sgd.callbacks._monitoring.recorders.recorder import count_samples, obstacle_in_module
 from lightning_sgd.callbacks._monitoring.replicas import averaged_weights, ranks_agree
-from lightning_sgd.callbacks._monitoring.schedule import MeasurementSchedule
+from lightning_sgd.callbacks._monitoring.schedule import Schedule
 from lightning_sgd.callbacks._monitoring.step_gradients import StepGradients, gather_interleaved
 from lightning_sgd.functional.layers import plain_name
 from lightning_sgd.functional.noise.gradient_sample import (
@@ -124,14 +124,13 @@ class KeptBatches:
         yield from map(clone_batch, self._batches[: int(fewest_batches)])
 
 
-class _Budget(Protocol):
+class _Payer(Protocol):
     """What extra passes ask of the monitor that pays for them."""
 
-    schedule: MeasurementSchedule
+    @property
+    def schedule(self) -> Schedule: ...
 
     def num_affordable(self, trainer: Trainer, pass_seconds: float) -> int: ...
-
-    def progress(self, items: Iterable[float], total: int) -> Iterator[float]: ...
 
 
 class GradientCollector:
@@ -259,7 +258,7 @@ class GradientCollector:
             self.steps.abandon()
 
     def sample(
-        self, trainer: Trainer, pl_module: LightningModule, budget: _Budget | None = None
+        self, trainer: Trainer, pl_module: LightningModule, monitor: _Payer | None = None
     ) -> GradientSample | None:
         """Return gradients at one point, the same on all ranks; ``None`` where there is an obstacle.
 
@@ -272,18 +271,18 @@ class GradientCollector:
         if self.obstacle(trainer, pl_module) is not None:
             return None
         is_current = self._last is not None and self._sampled_at == trainer.global_step
-        if is_current and budget is not None:
-            is_current = budget.num_affordable(trainer, self._pass_seconds) <= self._num_drawn
+        if is_current and monitor is not None:
+            is_current = monitor.num_affordable(trainer, self._pass_seconds) <= self._num_drawn
         if self._last is None or not is_current:
             self._last = None  # frees it
-            self._last = self._collect(trainer, pl_module, budget)
+            self._last = self._collect(trainer, pl_module, monitor)
         return self._last if len(self._last.rows) > 1 else None
 
     def _collect(
-        self, trainer: Trainer, pl_module: LightningModule, budget: _Budget | None
+        self, trainer: Trainer, pl_module: LightningModule, monitor: _Payer | None
     ) -> GradientSample:
         with _equal_weights(trainer):
-            table = self._own_gradients(trainer, pl_module, budget)
+            table = self._own_gradients(trainer, pl_module, monitor)
         table = gather_interleaved(table, trainer.world_size)  # in the order of the draws
         self._sampled_at = trainer.global_step
         self._num_drawn = len(table)
@@ -326,7 +325,7 @@ class GradientCollector:
     # Gradients of extra batches.
 
     def _own_gradients(
-        self, trainer: Trainer, pl_module: LightningModule, budget: _Budget | None
+        self, trainer: Trainer, pl_module: LightningModule, monitor: _Payer | None
     ) -> Tensor:
         """Return a row for each of this rank's batches: its gradient, then its size or -1; NaN without a loss."""
         coordinates = self.coordinates(pl_module)
@@ -341,7 +340,7 @@ class GradientCollector:
         # For dropout and augmentation.
         seed_torch(_mixed(self.seed, step, rank + 1), training_devices(trainer))
         wide = wide_dtype(param for param in pl_module.parameters() if param.requires_grad)
-        num = budget.schedule.sizes.full if budget else self.num_gradients
+        num = monitor.schedule.budget.sizes.full if monitor else self.num_gradients
         shape = math.ceil(num / num_ranks), coordinates.num_coordinates + 1
         table = torch.full(shape, math.nan, dtype=wide, device=pl_module.device)
 
@@ -365,11 +364,13 @@ class GradientCollector:
             passes: Iterator[float] = map(fill, table, batches)
             seconds = list(islice(passes, NUM_TIMED))
             self._pass_seconds = min(seconds, default=0.0)
-            if budget is not None:
-                num_each = math.ceil(budget.num_affordable(trainer, self._pass_seconds) / num_ranks)
+            if monitor is not None:
+                num_each = math.ceil(
+                    monitor.num_affordable(trainer, self._pass_seconds) / num_ranks
+                )
                 table = table[:num_each]
                 num_left = max(num_each - len(seconds), 0)
-                passes = budget.progress(islice(passes, num_left), num_left)
+                passes = with_progress(monitor, islice(passes, num_left), num_left)
             seconds += passes
         if seconds:
             self.first_calls = max(sum(seconds) - len(seconds) * median_low(seconds), 0.0)

@@ -1,291 +1,280 @@
-"""Decide when a monitor measures, and how much, so that it stays within its time budget."""
+"""Follow a trainer's steps, epochs and time, to tell a monitor when to measure and when the run will end."""
 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, fields
-from typing import Any, Literal, NamedTuple, TypeAlias
+import time
+from typing import Any, Literal
+
+from lightning.pytorch import Trainer
+from lightning.pytorch.callbacks import Timer
 
 from lightning_sgd._inputs.validation import expect
-
-Kind: TypeAlias = Literal["look", "glance"]
-"""The kind of a measurement, in the words that checkpoints store."""
-FULL: Kind = "look"
-"""A measurement of all quantities."""
-CHEAP: Kind = "glance"
-"""A measurement of the cheap quantities only."""
-
-QUICK = 0.1
-"""Seconds below which a measurement is not replaced by a cheap one."""
-NEGLIGIBLE = 0.5
-"""Seconds below which the first and the final measurement are not shrunk."""
-PLANNED = 0.8
-"""Fraction of the budget that is planned. The rest covers per-batch hooks and timing noise."""
-NUM_PARTS = 4
-"""A run is divided into this many parts, and the schedule tries to measure at the end of each."""
-
-SETTINGS = "every", "max_overhead", "full_every", "has_cheap_measurement", "is_cheap_free", "sizes"
-"""Attributes that are not saved in checkpoints."""
-STORED_AS = {
-    "full_cost": "look_cost",
-    "cheap_cost": "glance_cost",
-    "spent_on_cheap": "spent_on_glances",
-}
-"""The keys in checkpoints that differ from the names of their attributes."""
+from lightning_sgd._lightning.namespaces import is_instance
+from lightning_sgd._run.length import num_training_steps
+from lightning_sgd._tensors.distributed import reduce_max
+from lightning_sgd.callbacks._monitoring.budget import CHEAP, NUM_PARTS, Choice, Kind, TimeBudget
 
 
-class Sizes(NamedTuple):
-    """How far a measurement can shrink, in units of equal cost such as batches or layers.
+class Schedule:
+    """The interval, the clock and the time budget of one monitor. Its decisions are equal on all ranks.
+
+    Without an interval and without ``default_every_n_steps``, it measures after every epoch. A default interval is
+    shortened to a quarter of a short run.
 
     Attributes:
-        full: The size that the user asked for.
-        smallest: The smallest size that gives a point on a curve.
-        final: The smallest size that supports a conclusion about the final model.
-        multiple: Shrunk sizes are rounded down to a multiple of this.
+        interval: The steps and the epochs that were asked for; at least one is ``None``.
+        run_length: The optimizer steps of the run, or infinity if they are unknown.
+        size: That of the measurement in progress, or else of the last one; see ``budget.sizes``.
+        is_final: Whether the measurement in progress, or else the last one, ends the run.
+        is_interrupted: Whether an exception has ended the run, so that other ranks may be gone.
+        last_count: The steps or epochs at the last decision that did not fail for lack of time.
+        last_kind: That of the last measurement.
+        measured_at: The optimizer step of the last measurement.
+        free_seconds: Measurements may take so much beyond the budget.
+        spread_seconds: They may take so much more by the end of the run, in proportion to its progress.
+        watches_all_steps: Whether the monitor also follows the steps before its first measurement.
     """
 
-    full: int = 1
-    smallest: int = 1
-    final: int = 1
-    multiple: int = 1
+    def __init__(
+        self,
+        every_n_steps: int | None,
+        every_n_epochs: int | None,
+        max_overhead: float | None,
+        default_every_n_steps: int | None = None,
+    ) -> None:
+        expect(
+            every_n_steps is None or every_n_epochs is None,
+            "every_n_epochs",
+            "unset when `every_n_steps` is set",
+            every_n_epochs,
+            "Choose one interval.",
+        )
+        self.has_default_interval = every_n_steps is None and every_n_epochs is None
+        if self.has_default_interval:
+            every_n_steps = default_every_n_steps
+        self.interval = [every_n_steps, every_n_epochs]
+        self.unit: Literal["step", "epoch"]
+        if every_n_steps is None:
+            self.unit = "epoch"
+            every = 1 if every_n_epochs is None else every_n_epochs
+        else:
+            self.unit = "step"
+            every = every_n_steps
+        self.budget = TimeBudget(every, max_overhead)
+        self.run_length = math.inf
+        self.size = 1
+        self.is_final = False
+        self.is_interrupted = False
+        self.last_count: int | None = None
+        self.last_kind: Kind | None = None
+        self.measured_at: int | None = None
+        self.free_seconds = 0.0
+        self.spread_seconds = 0.0
+        self.watches_all_steps = False
+        self._decided_at = 0  # optimizer step
+        self._seconds_before = 0.0  # training time until the clock started, less measurements since
+        self._clock_start: float | None = None
 
-
-class Choice(NamedTuple):
-    """The kind and the size of the next measurement."""
-
-    kind: Kind
-    size: int
-
-
-@dataclass(slots=True)
-class MeasurementSchedule:
-    """Spread a budget of ``max_overhead`` times the training time over a run.
-
-    The first and the final measurement are always made. Their cost is spread over the run if its length is known. At
-    each interval in between, the first of these that the budget allows is chosen:
-
-    1. A full measurement. Slow ones are ``full_every`` intervals apart if the monitor has a cheap alternative.
-    2. A shrunk measurement, if there have been fewer intermediate ones than completed quarters of the run.
-    3. A cheap measurement. These get at most half of the budget.
-
-    So that a short run still gets a curve, the smallest measurement of each quarter is not held back by the cost of the
-    first and the final one. The total is thus at most the budget plus those two.
-
-    Attributes:
-        max_overhead: Budget, as a fraction of the training time. ``None`` measures in full at every interval.
-        full_every: Intervals between full measurements that take 0.1 s or more.
-        has_cheap_measurement: Whether the monitor has a cheap measurement.
-        is_cheap_free: Whether cheap measurements are made regardless of the budget.
-        sizes: How far a measurement can shrink.
-        next_tick: Count of steps or epochs at which to decide again.
-        begin: Count at the first measurement; ``None`` before it.
-        last_full: Count at the last measurement that was not a cheap one.
-        spent: Seconds of all measurements.
-        spent_on_cheap: Seconds of all cheap measurements.
-        spent_on_first: Seconds of the first measurement.
-        num_later: Measurements after the first one, not counting cheap ones.
-        full_cost: Expected seconds of a full measurement, extrapolated from the last one.
-        cheap_cost: Seconds of the last cheap measurement; 0 before the first one.
-        first_calls: Seconds of one-time work such as compilation, which is not charged.
-
-    Example:
-        >>> schedule = MeasurementSchedule(every=10, max_overhead=0.02, sizes=Sizes(64, 4, 16))
-        >>> schedule.record(FULL, now=0, cost=4.0, size=4)
-        >>> schedule.choose(now=10, seconds=10.0, progress=0.01)
-        >>> schedule.next_tick
-        250
-        >>> schedule.choose(now=250, seconds=250.0, progress=0.25) == Choice(FULL, size=4)
-        True
-    """
-
-    every: int
-    max_overhead: float | None
-    full_every: int = 1
-    has_cheap_measurement: bool = False
-    is_cheap_free: bool = False
-    sizes: Sizes = Sizes()  # noqa: RUF009  # immutable
-    next_tick: int = 0
-    begin: int | None = None
-    last_full: int = 0
-    spent: float = 0.0
-    spent_on_cheap: float = 0.0
-    spent_on_first: float = 0.0
-    num_later: int = 0
-    full_cost: float = 0.0
-    cheap_cost: float = 0.0
-    first_calls: float = 0.0
-
-    def __post_init__(self) -> None:
-        remedy = "Give a number of steps or epochs."
-        expect(self.every >= 1, "every_n_steps or every_n_epochs", "at least 1", self.every, remedy)
-        is_valid = self.max_overhead is None or 0 < self.max_overhead <= 1
-        remedy = "0.01 is one percent; None measures at every interval regardless of the cost."
-        expect(is_valid, "max_overhead", "in (0, 1]", self.max_overhead, remedy)
-
-    def is_due(self, now: int) -> bool:
-        """Return whether it is time to decide, after ``now`` steps or epochs."""
-        return now >= self.next_tick
+    # The clock.
 
     @property
-    def needs_time(self) -> bool:
-        """Whether the decision depends on the training time."""
-        return self.max_overhead is not None and self.begin is not None
+    def seconds(self) -> float:
+        """The training time so far, without measurements, by the clock of this rank."""
+        if self._clock_start is None:
+            return self._seconds_before
+        return self._seconds_before + time.perf_counter() - self._clock_start
 
-    @property
-    def alternates(self) -> bool:
-        """Whether full measurements are so slow that there are cheap ones between them."""
-        slow = self.full_cost > QUICK and self.full_every > 1
-        return self.has_cheap_measurement and self.max_overhead is not None and slow
+    def begin_stage(self) -> None:
+        """Forget how the last ``fit`` has ended. The clock of one that has failed is still running."""
+        self.is_final = False
+        self.is_interrupted = False
+        self._clock_start = None
 
-    def cost_of(self, size: int) -> float:
-        """Return the expected seconds of a measurement of this size."""
-        return self.full_cost * min(size / self.sizes.full, 1.0)
+    def start(self, trainer: Trainer) -> None:
+        """Start the clock when training starts."""
+        self.run_length = num_training_steps(trainer)
+        self._decided_at = trainer.global_step
+        self._clock_start = time.perf_counter()
 
-    def overhead_for(self, num_measurements: int, seconds: float) -> float | None:
-        """Return the ``max_overhead`` that allows this many measurements; ``None`` if the present one does."""
-        if self.max_overhead is None or self.full_cost <= 0:
-            return None
-        cost = num_measurements * self.cost_of(self.sizes.smallest)
-        needed = cost / (PLANNED * seconds) if seconds > 0 else math.inf
-        return needed if needed > self.max_overhead else None
+    def stop(self) -> None:
+        """Stop the clock."""
+        self._seconds_before = self.seconds
+        self._clock_start = None
 
-    def first_size(self, run_seconds: float) -> int:
-        """Size the first measurement, given ``full_cost`` and the expected training time (0 if unknown)."""
-        return self._mandatory_size(
-            self._budget(run_seconds) / (2 * NUM_PARTS), self.sizes.smallest
+    # The interval.
+
+    def count(self, trainer: Trainer) -> int:
+        """Return the number of optimizer steps or epochs that are done."""
+        if self.unit == "step":
+            return trainer.global_step
+        return int(trainer.fit_loop.epoch_progress.current.processed)  # type: ignore[attr-defined]  # typed as its base
+
+    def is_due(self, trainer: Trainer, ahead: int = 0) -> bool:
+        """Return whether a measurement is due at the end of a batch, ``ahead`` optimizer steps from now."""
+        step = trainer.global_step + ahead
+        if self.unit == "step" and self.budget.is_due(step):
+            return True
+        if not self.is_short(trainer) or step >= self.run_length:
+            return False
+        quarter = NUM_PARTS * step // self.run_length
+        last_quarter = NUM_PARTS * self._decided_at // self.run_length
+        return quarter > last_quarter
+
+    def is_due_after_epoch(self, trainer: Trainer, ahead: int = 0) -> bool:
+        """Return whether a measurement is due at the end of an epoch, ``ahead`` epochs after those that are done."""
+        return self.unit == "epoch" and self.budget.is_due(self.count(trainer) + ahead)
+
+    def is_short(self, trainer: Trainer) -> bool:
+        """Return whether the default interval is longer than a quarter of the run."""
+        return (
+            self.has_default_interval
+            and NUM_PARTS * self._interval_in_steps(trainer) > self.run_length
         )
 
-    def final_size(self, seconds: float) -> int:
-        """Size the final measurement to what is left of the budget."""
-        return self._mandatory_size(self._budget(seconds) - self.spent, self.sizes.final)
+    def steps_between_measurements(self, trainer: Trainer) -> float:
+        """Return the interval in optimizer steps, also before :meth:`start`."""
+        steps = self._interval_in_steps(trainer)
+        if not self.has_default_interval:
+            return steps
+        length = num_training_steps(trainer)
+        if not math.isfinite(length):
+            return steps
+        quarter = max(length // NUM_PARTS, 1)
+        return min(steps, quarter)
 
-    def choose(self, now: int, seconds: float, progress: float = 0.0) -> Choice | None:
-        """Choose a measurement; if none is affordable, return ``None`` and postpone the next decision.
+    def num_steps_watched(self, trainer: Trainer) -> int:
+        """Return the optimizer steps in which the monitor could have measured."""
+        if self.unit == "step" and self.budget.begin is not None and not self.watches_all_steps:
+            return trainer.global_step - self.budget.begin
+        return trainer.global_step
 
-        ``seconds`` of training exclude measurements; ``progress`` is 1 at the end, and 0 in a run of unknown length.
-        """
-        full = self.sizes.full
-        if self.max_overhead is None or self.begin is None:
-            return Choice(FULL, full)
-        if progress >= 1:
-            return Choice(FULL, self.final_size(seconds))
-        budget = self._budget(seconds)
-        charged = self._charged(seconds, progress)
-        is_wanted = not self.alternates or now >= self.last_full + self.full_every * self.every
-        if is_wanted and charged + self._full_estimate <= budget:
-            return Choice(FULL, full)
+    def _interval_in_steps(self, trainer: Trainer) -> float:
+        if self.unit == "step":
+            return self.budget.every
+        batches = self.budget.every * trainer.num_training_batches
+        return batches * len(trainer.optimizers) / trainer.accumulate_grad_batches
 
-        is_behind = self._is_behind(progress)
-        limit = budget
-        used = charged
-        if is_behind and progress:
-            # Borrow from the next quarter: warm-up inflates the estimate from the first measurement.
-            ahead = min(progress + 1 / NUM_PARTS, 1.0) / progress
-            limit = self.max_overhead * seconds * ahead
-            used = self.spent - self.spent_on_first
-        if is_behind and used + self.cost_of(self.sizes.smallest) <= limit:
-            return Choice(FULL, self._size_within(budget - charged, self.sizes.smallest))
-        if self._budget_for_cheap(used) <= limit:
-            return Choice(CHEAP, full)
-        self._postpone(now, budget, self._budget_needed(charged, is_behind), progress)
-        return None
+    # The end of the run.
+
+    def ends_within(self, trainer: Trainer, num_steps: int) -> bool:
+        """Return whether the run reaches its planned length within so many optimizer steps."""
+        return trainer.global_step + num_steps >= self.run_length
+
+    def may_end_within(self, trainer: Trainer, num_steps: int, *, ends_epoch: bool) -> bool:
+        """Return whether ``EarlyStopping`` or ``max_time`` may end the run so soon, too; ranks may disagree."""
+        if ends_epoch and any(
+            each.wait_count + 1 >= each.patience for each in trainer.early_stopping_callbacks
+        ):
+            return True
+        for timer in _timers(trainer):
+            left = timer.time_remaining()
+            if left is None:
+                continue
+            if left * trainer.global_step <= 2 * num_steps * timer.time_elapsed():
+                return True
+        return self.ends_within(trainer, num_steps)
+
+    # Measurements.
+
+    def choose(self, trainer: Trainer, count: int, *, is_last: bool) -> Choice | None:
+        """Return the measurement that the budget allows after ``count`` steps or epochs, if any; a collective."""
+        self._decided_at = trainer.global_step
+        self.is_final = is_last or self.ends_within(trainer, 0)
+        seconds, progress = self._agreed_progress(trainer)
+        if self.budget.max_overhead is not None:
+            # The training time that would pay for these seconds.
+            free = self.free_seconds + self.spread_seconds * (progress or 1.0)
+            seconds += free / self.budget.max_overhead
+        if self.is_final:
+            progress = 1.0
+        return self.budget.choose(count, seconds, progress)
+
+    def is_redundant(self, trainer: Trainer, *, is_last: bool) -> bool:
+        """Return whether this step has been measured, and in enough detail if it is the last one."""
+        sizes = self.budget.sizes
+        was_partial = self.last_kind == CHEAP or self.size < min(sizes.final, sizes.full)
+        return trainer.global_step == self.measured_at and not (is_last and was_partial)
+
+    def size_first(self, full_seconds: float, step_seconds: float) -> None:
+        """Size the first measurement, given the time of a full one and that of a step, which is 0 if unknown."""
+        self.budget.full_cost = full_seconds
+        run_seconds = step_seconds * self.run_length if math.isfinite(self.run_length) else 0.0
+        if self.is_final:
+            self.size = self.budget.final_size(run_seconds)
+        else:
+            self.size = self.budget.first_size(run_seconds)
+
+    def skip(self, count: int) -> None:
+        """Decide again one interval after ``count`` steps or epochs."""
+        self.budget.skip(count)
+        self.last_count = count
 
     def record(
-        self,
-        kind: Kind,
-        now: int,
-        cost: float,
-        first_calls: float = 0.0,
-        size: int | None = None,
+        self, trainer: Trainer, kind: Kind, count: int, seconds: float, first_calls: float
     ) -> None:
-        """Charge a measurement, whose ``cost`` excludes ``first_calls``, and decide again one interval later."""
-        if self.begin is None:
-            self.begin = now
-            self.spent_on_first = cost
-        elif kind == FULL:
-            self.num_later += 1
-        self.first_calls += first_calls
-        self.spent += cost
-        self.skip(now)
-        if kind == FULL:
-            self.full_cost = cost if size is None else cost * self.sizes.full / size
-            self.last_full = now
-        else:
-            self.cheap_cost = cost
-            self.spent_on_cheap += cost
+        """Charge a measurement, except for the ``first_calls`` of the first one; a collective."""
+        self._seconds_before -= seconds
+        is_first = self.budget.begin is None
+        once = min(first_calls, seconds) if is_first else 0.0
+        # The slowest rank counts: all schedules must stay equal, or one rank would measure without the others.
+        cost, once = reduce_max(trainer, [seconds - once, once])
+        self.budget.record(kind, count, cost, once, self.size)
+        self.measured_at = trainer.global_step
+        self.last_count = count
+        self.last_kind = kind
 
-    def skip(self, now: int) -> None:
-        """Decide again one interval later."""
-        self.next_tick = now + self.every
+    def _agreed_progress(self, trainer: Trainer) -> tuple[float, float]:
+        """Return the training time and the completed fraction of the run (0 if unknown), equal on all ranks."""
+        if not self.budget.needs_time:
+            return 0.0, 0.0
+        # One collective gives both: the maximum of the negative times is the shortest time.
+        own = [-self.seconds, _fraction_of_max_time(trainer)]
+        negative_seconds, progress_in_time = reduce_max(trainer, own)
+        progress_in_steps = trainer.global_step / max(self.run_length, 1)
+        return -negative_seconds, max(progress_in_time, progress_in_steps)
 
-    def state_dict(self) -> dict[str, Any]:
-        """Return what has been spent, and when to decide again."""
-        names = [field.name for field in fields(self) if field.name not in SETTINGS]
-        return {STORED_AS.get(name, name): getattr(self, name) for name in names}
-
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Restore :meth:`state_dict`; keys that an older checkpoint lacks get their defaults."""
-        for field in fields(self):
-            if field.name not in SETTINGS:
-                key = STORED_AS.get(field.name, field.name)
-                setattr(self, field.name, state_dict.get(key, field.default))
+    # State.
 
     def reset(self) -> None:
         """Restore the state before the first measurement."""
-        self.load_state_dict({})
+        self.budget.reset()
+        self.last_count = None
+        self.last_kind = None
+        self.measured_at = None
+        self._seconds_before = 0.0
 
-    def _budget(self, seconds: float) -> float:
-        return math.inf if self.max_overhead is None else PLANNED * self.max_overhead * seconds
+    def state_dict(self) -> dict[str, Any]:
+        """Return what the next decision depends on."""
+        return {
+            "last_count": self.last_count,
+            "last_rung": self.last_kind,
+            "measured_at": self.measured_at,
+            "measured_size": self.size,
+            "seconds": self.seconds,
+            "schedule": self.budget.state_dict(),
+        }
 
-    def _charged(self, seconds: float, progress: float) -> float:
-        """Return the seconds charged so far, with the first and the final measurement spread over the run."""
-        if not progress:
-            return self.spent
-        final = self._mandatory_size(self._budget(seconds / progress) / 2, self.sizes.final)
-        mandatory = self.spent_on_first + self.cost_of(final)
-        return self.spent - self.spent_on_first + progress * mandatory
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Restore :meth:`state_dict`."""
+        self.last_count = state_dict["last_count"]
+        self.last_kind = state_dict["last_rung"]
+        step = self.last_count if self.unit == "step" else None
+        self.measured_at = state_dict.get("measured_at", step)
+        self.size = state_dict.get("measured_size", self.budget.sizes.full)
+        self._seconds_before = state_dict["seconds"]
+        self.budget.load_state_dict(state_dict["schedule"])
 
-    def _is_behind(self, progress: float) -> bool:
-        """Return whether the curve has so few points that a shrunk measurement is better than none."""
-        if progress:
-            return self.num_later < math.floor(NUM_PARTS * progress)
-        return self.sizes.smallest < self.sizes.full and self.num_later < NUM_PARTS - 1
 
-    @property
-    def _full_estimate(self) -> float:
-        # A quick first measurement is mostly one-time work, such as imports and allocations.
-        return 0.0 if not self.num_later and self.full_cost <= QUICK else self.full_cost
+def _timers(trainer: Trainer) -> list[Timer]:
+    return [each for each in trainer.callbacks if is_instance(each, Timer)]  # type: ignore[attr-defined]  # set by a connector
 
-    def _mandatory_size(self, seconds: float, smallest: int) -> int:
-        if self.full_cost <= NEGLIGIBLE:
-            return self.sizes.full
-        return self._size_within(seconds, smallest)
 
-    def _size_within(self, seconds: float, smallest: int) -> int:
-        full = self.sizes.full
-        multiple = self.sizes.multiple
-        if self.full_cost <= max(seconds, 0.0):
-            return full
-        size = int(full * seconds / self.full_cost) // multiple * multiple
-        return min(max(size, smallest), full)
-
-    def _budget_for_cheap(self, charged: float) -> float:
-        if not self.has_cheap_measurement:
-            return math.inf
-        if self.is_cheap_free:
-            return 0.0
-        return max(charged + self.cheap_cost, 2 * (self.spent_on_cheap + self.cheap_cost))
-
-    def _budget_needed(self, charged: float, is_behind: bool) -> float:
-        """Return the budget, in seconds, at which some measurement becomes affordable."""
-        shrunk = self.cost_of(self.sizes.smallest) if is_behind else math.inf
-        return min(charged + min(self._full_estimate, shrunk), self._budget_for_cheap(charged))
-
-    def _postpone(self, now: int, budget: float, needed: float, progress: float) -> None:
-        """Skip the decisions that would fail at the present pace: each one synchronizes the ranks."""
-        assert self.begin is not None  # the first measurement is always made
-        wait = (needed - budget) * (now - self.begin) / budget if budget > 0 else 0.0
-        if progress:
-            next_part = (math.floor(NUM_PARTS * progress) + 1) / NUM_PARTS
-            wait = min(wait, now * (next_part / progress - 1))
-        self.next_tick = now + self.every * max(1, math.ceil(round(wait / self.every, 6)))
+def _fraction_of_max_time(trainer: Trainer) -> float:
+    """Return the elapsed fraction of ``max_time``; 0 without one, or if ``min_steps`` prolongs the run beyond it."""
+    for timer in _timers(trainer):
+        left = timer.time_remaining()
+        if left is not None and left > 0:
+            elapsed = timer.time_elapsed()
+            return elapsed / (elapsed + left)
+    return 0.0

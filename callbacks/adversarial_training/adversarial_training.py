@@ -21,7 +21,7 @@ from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, result, with_advice
 from lightning_sgd._run.log import logger_names
 from lightning_sgd._run.preflight import preflight
-from lightning_sgd._run.reporter import Reporter, ResultStore, report_findings
+from lightning_sgd._run.reporter import HasFindings, Reporter
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks.adversarial_training.adversarial_step import (
     AdversarialStep,
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
 
 @check_arguments
-class AdversarialTraining(Reporter, TrainerCallback):
+class AdversarialTraining(HasFindings, TrainerCallback):
     r"""Train and evaluate on adversarial examples, without changes to the module.
 
     In every step, the attack finds a high-loss point :math:`\tilde x` near each sample x, and the model is trained on
@@ -154,7 +154,7 @@ class AdversarialTraining(Reporter, TrainerCallback):
         self._step: AdversarialStep | None = None
         self._evaluation: RobustEvaluation | None = None
         self._patches = Patches()
-        self._result_store = ResultStore()
+        self._reporter = Reporter(self)
 
     @property
     def state_key(self) -> str:
@@ -190,8 +190,8 @@ class AdversarialTraining(Reporter, TrainerCallback):
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Reject runs that cannot be served, and forget an earlier one unless this one resumes it."""
-        self._clear_findings(trainer)
-        self._result_store.leave_state(trainer, {})
+        self._reporter.begin_fit(trainer)
+        self._reporter.store.leave_state(trainer, {})
         refuse_unsupported(trainer, pl_module, self.objective)
         if not self._restored:
             self.num_batches = 0
@@ -212,7 +212,7 @@ class AdversarialTraining(Reporter, TrainerCallback):
         # Not `training_step`, which others replace too, and which an optimizer may call several times for one batch.
         self._patches.wrap(loop.automatic_optimization, "run", run)
         self._patches.wrap(loop.manual_optimization, "run", run)
-        self._announce_start(trainer, self._announcement(trainer))
+        self._reporter.announce_start(trainer, self._announcement(trainer))
 
     def on_train_batch_start(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
@@ -300,7 +300,7 @@ class AdversarialTraining(Reporter, TrainerCallback):
         """Release the loop, draw the robust curve, and announce what was found."""
         self._patches.remove()
         if self._is_passive:
-            report_findings(trainer, self, [result("see the earlier instance.")])
+            self._reporter.report(trainer, [result("see the earlier instance.")])
             return
         figure = ""
         if self.validations and self._evaluation is not None:
@@ -313,7 +313,7 @@ class AdversarialTraining(Reporter, TrainerCallback):
                 )
             if self.save_figure:
                 figure = publish_if_possible(trainer, self.plot, STEM, "robust/curve")
-        report_findings(trainer, self, [self._conclusion()], files=figure)
+        self._reporter.report(trainer, [self._conclusion()], files=figure)
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
@@ -331,7 +331,7 @@ class AdversarialTraining(Reporter, TrainerCallback):
         """Leave the curve to the process that started this one, where Lightning forked."""
         if self.curve is not None:
             state = {**self.state_dict(), "curve": asdict(self.curve)}
-            self._result_store.leave_state(trainer, state)
+            self._reporter.store.leave_state(trainer, state)
 
     def plot(self) -> Figure:
         """Plot robust accuracy and robust loss against the radius of the attack.
@@ -340,7 +340,7 @@ class AdversarialTraining(Reporter, TrainerCallback):
             ModuleNotFoundError: If matplotlib is not installed.
             RuntimeError: Before a run with a validation has ended.
         """
-        results = self._result_store.state.take()
+        results = self._reporter.store.state.take()
         if results:
             self.curve = RobustCurve(**results["curve"])
             self.load_state_dict(results)

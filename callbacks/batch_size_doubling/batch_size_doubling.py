@@ -27,7 +27,7 @@ from lightning_sgd._run.finding import Finding, result
 from lightning_sgd._run.length import count_steps
 from lightning_sgd._run.log import log_metrics
 from lightning_sgd._run.preflight import preflight
-from lightning_sgd._run.reporter import Reporter, ResultStore, report_findings
+from lightning_sgd._run.reporter import HasFindings, Reporter
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd._tensors.samples import batch_size_of, loader_batch_size
 from lightning_sgd.callbacks.batch_size_doubling.growth import (
@@ -64,7 +64,7 @@ DEFAULT_EVERY = 1000
 
 
 @check_arguments
-class BatchSizeDoubling(Reporter, TrainerCallback):
+class BatchSizeDoubling(HasFindings, TrainerCallback):
     r"""Double the batch size during training, so that a run takes fewer optimizer steps.
 
     Early in training, progress is limited by the distance to the solution, and small batches are most efficient. Later
@@ -190,7 +190,7 @@ class BatchSizeDoubling(Reporter, TrainerCallback):
         self._is_resumed = False
         self._is_counted = False
         self._reset()
-        self._result_store = ResultStore()
+        self._reporter = Reporter(self)
 
     def _reset(self) -> None:
         self._counted = 1  # samples of a batch, where the loader wrongly declares 1
@@ -258,7 +258,7 @@ class BatchSizeDoubling(Reporter, TrainerCallback):
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Reject runs that accumulate in a way of their own, and prepare the data."""
-        self._clear_findings(trainer)
+        self._reporter.begin_fit(trainer)
         refuse_unsupported(trainer, pl_module, self.mode)
         refuse_separate_jobs(trainer, self.mode, self.when)
         if self.remainder == "drop":
@@ -289,7 +289,7 @@ class BatchSizeDoubling(Reporter, TrainerCallback):
                 optimizer.register_step_pre_hook(self._scale_lr),
                 optimizer.register_step_post_hook(_restore_lr),
             ]
-        self._announce_start(trainer, self._introduction() + ".")
+        self._reporter.announce_start(trainer, self._introduction() + ".")
         if self._is_counted:
             self._log(trainer)
 
@@ -359,7 +359,7 @@ class BatchSizeDoubling(Reporter, TrainerCallback):
             advice = (
                 f"The batch size never grew: check `every_n_{self.unit}s` and `max_batch_size`."
             )
-        report_findings(trainer, self, [result(self._describe_steps(), action=advice)])
+        self._reporter.report(trainer, [result(self._describe_steps(), action=advice)])
 
     def _findings_so_far(self, trainer: Trainer) -> list[Finding]:
         return [result(self._describe_steps())]
@@ -516,7 +516,7 @@ class BatchSizeDoubling(Reporter, TrainerCallback):
 
     def _log(self, trainer: Trainer) -> None:
         values = dict(zip(self.metric_keys, (self.batch_size, self._lr_factor), strict=True))
-        renamed = self._under_own_keys(trainer, values)
+        renamed = self._reporter.under_own_keys(trainer, values)
         log_metrics(trainer, renamed, num_uncounted=1)  # beside the loss of the next step
 
     def _release(self, trainer: Trainer) -> None:

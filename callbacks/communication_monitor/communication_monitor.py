@@ -28,6 +28,7 @@ from lightning_sgd._tensors.shards import free_gathered_weights
 from lightning_sgd.callbacks._monitoring.gradient_collector import holds_whole_model
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.callbacks._monitoring.replicas import own_weights
+from lightning_sgd.callbacks._monitoring.too_few import describe_too_few
 from lightning_sgd.callbacks.communication_monitor.advice import (
     advise,
     gather_times,
@@ -143,7 +144,9 @@ class CommunicationMonitor(Monitor):
         "communication/blocked_share",
         "communication/consensus_distance",
     )
-    measures_weights = False
+    _measures_weights = False
+    _default_every_n_steps = 50
+    _saves_measurements = False
 
     def __init__(
         self,
@@ -154,7 +157,9 @@ class CommunicationMonitor(Monitor):
         save_table: bool = True,
         hang_seconds: float | None = 300.0,
     ) -> None:
-        super().__init__(every_n_steps, every_n_epochs, max_overhead, default_every_n_steps=50)
+        super().__init__(
+            every_n_steps=every_n_steps, every_n_epochs=every_n_epochs, max_overhead=max_overhead
+        )
         expect(
             distance_every_n_looks >= 0,
             "distance_every_n_looks",
@@ -169,8 +174,8 @@ class CommunicationMonitor(Monitor):
         self.distance_every_n_looks = distance_every_n_looks
         self.save_table = save_table
         self.hang_seconds = hang_seconds
-        self.schedule.has_cheap_measurement = True
-        self.schedule.is_cheap_free = True
+        self._schedule.budget.has_cheap_measurement = True
+        self._schedule.budget.is_cheap_free = True
         self.source: TrafficSource | None = None
         self.hosts: list[str] = []
         self._latecomers = Latecomers([])
@@ -195,9 +200,9 @@ class CommunicationMonitor(Monitor):
         self._last_step = 0  # optimizer steps so far
         self._batch_sizes: list[int] = []  # of the first batches; 0 if unknown
 
-    def identity(self) -> dict[str, Any]:
+    def _identity(self) -> dict[str, Any]:
         """Return the intervals of the measurements and of the consensus distance."""
-        return {**super().identity(), "distance_every_n_looks": self.distance_every_n_looks}
+        return {**super()._identity(), "distance_every_n_looks": self.distance_every_n_looks}
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Find the source of the counts; then measure for the first time."""
@@ -284,7 +289,7 @@ class CommunicationMonitor(Monitor):
         if watch is not None:
             watch.end()
 
-    def measure_cheaply(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
+    def _measure_cheaply(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Gather the traffic and waiting time of all ranks."""
         return self._to_log(trainer, self._traffic_of_all(trainer))
 
@@ -325,7 +330,7 @@ class CommunicationMonitor(Monitor):
         """Return that a single rank has no traffic."""
         return "" if trainer.world_size > 1 else "one rank does not communicate; raise `devices`."
 
-    def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+    def compute_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Return the step time, what to do about it, and how far apart the models were."""
         clock = self._pause_clock(trainer)
         if self._new_steps:
@@ -385,10 +390,12 @@ class CommunicationMonitor(Monitor):
         num = -(-self.num_looks // every) if every else 0
         if trainer.world_size > 1 and num < ENOUGH_MEASUREMENTS:
             # Before the first step all models are equal.
-            return self.too_few(trainer, num, at=" of the distance between models")
+            return describe_too_few(
+                trainer, self._schedule, num, at=" of the distance between models"
+            )
         return f"The consensus distance was at most {self.largest_distance:.4g}, finally {self.distance:.4g}."
 
-    def publish(self, trainer: Trainer) -> str:
+    def _publish(self, trainer: Trainer) -> str:
         """Save the table."""
         run = Run.of(trainer)
         if not (self.save_table and run.saves_files):
@@ -397,7 +404,7 @@ class CommunicationMonitor(Monitor):
         if not trainer.is_global_zero:
             return ""
         said = " No table: see the warning."
-        name = f"communication{self._instance(trainer).suffix}.md"
+        name = f"communication{self._reporter.instance(trainer).suffix}.md"
         with run.reporting(f"{name} cannot be written to {folder}"):
             table = f"{self.table()}\n".encode()
             run.uploads.send_file(name, table)

@@ -92,9 +92,10 @@ class HardSampleMonitor(Monitor):
         "hard_samples/mean_score",
         "hard_samples/max_score",
     )
-    measures_weights: ClassVar[bool] = False
+    _measures_weights = False
     _failed_capture: LossCapture | None = None
     """From an exception until the findings are made, with the losses that were not exchanged."""
+    _saves_measurements = False
 
     def __init__(
         self,
@@ -103,7 +104,9 @@ class HardSampleMonitor(Monitor):
         max_overhead: float | None = 0.02,
         save_figure: bool = True,
     ) -> None:
-        super().__init__(every_n_steps, every_n_epochs, max_overhead)
+        super().__init__(
+            every_n_steps=every_n_steps, every_n_epochs=every_n_epochs, max_overhead=max_overhead
+        )
         self.save_figure = save_figure
         self._table = SampleTable.empty(0)
         self._loss_history: dict[str, Any] = {}
@@ -120,13 +123,13 @@ class HardSampleMonitor(Monitor):
     @property
     def scores(self) -> Tensor:
         """The mean loss of each sample, of shape ``(len(dataset),)``, as of the last exchange; NaN if it has none."""
-        self.fetch_results()
+        self._fetch_results()
         return self._table.scores
 
     @property
     def ranking_scores(self) -> Tensor:
         """What the samples are ranked by, which is the mean loss for a classifier, and else the mean relative loss."""
-        self.fetch_results()
+        self._fetch_results()
         return self._table.ranking_scores
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
@@ -200,7 +203,7 @@ class HardSampleMonitor(Monitor):
         if trainer.world_size == 1:
             with suppress(Exception):  # the device may have failed, which the original error says
                 self._exchange(trainer)
-        if trainer.interrupted and self._is_running:
+        if trainer.interrupted and self._reporter.is_running:
             self._failed_capture = self._capture
         self._release()
 
@@ -208,9 +211,9 @@ class HardSampleMonitor(Monitor):
         """Remove the patches."""
         self._release()
 
-    def can_measure(self, trainer: Trainer, pl_module: LightningModule) -> bool:
+    def _can_measure(self, trainer: Trainer, pl_module: LightningModule) -> bool:
         """Return whether there has been a batch to score."""
-        return self._has_trained and super().can_measure(trainer, pl_module)
+        return self._has_trained and super()._can_measure(trainer, pl_module)
 
     def measure(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Exchange the losses, and summarize the scores."""
@@ -227,7 +230,9 @@ class HardSampleMonitor(Monitor):
             " by their mean loss, summarized"
         )
 
-    def _conclude(self, trainer: Trainer, pl_module: LightningModule) -> tuple[list[Finding], str]:
+    def _final_results(
+        self, trainer: Trainer, pl_module: LightningModule
+    ) -> tuple[list[Finding], str]:
         """Write the files first, so that a subclass can read them."""
         self._exchange(trainer)
         if not (self._table.counts.any() or self._table.failures):
@@ -237,14 +242,16 @@ class HardSampleMonitor(Monitor):
             ], ""
         files = ""
         if Run.of(trainer).saves_files and not self._unsupported:
-            files = publish(trainer, self._table, self.save_figure, self._instance(trainer).suffix)
-        return self._closing_findings(trainer, pl_module), files
+            files = publish(
+                trainer, self._table, self.save_figure, self._reporter.instance(trainer).suffix
+            )
+        return self.compute_findings(trainer, pl_module), files
 
-    def _describe_overhead(self) -> str:
-        """Say nothing, because the time budget covers logging only."""
-        return ""
+    @property
+    def _hook_seconds(self) -> None:
+        """The capture of the losses is not timed; the time budget covers logging only."""
 
-    def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+    def compute_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Say which samples to inspect, and what makes the ranking doubtful."""
         table = self._table
         capture = self._capture or self._failed_capture
@@ -263,7 +270,7 @@ class HardSampleMonitor(Monitor):
         return [finding, *others]
 
     def _find_warnings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
-        if not self._table.failures or self._has_warned_of("non_finite_loss"):
+        if not self._table.failures or self._reporter.has_warned_of("non_finite_loss"):
             return []
         return [find_failures(trainer, self._table)]
 
@@ -273,7 +280,7 @@ class HardSampleMonitor(Monitor):
             self._exchange(trainer)
         if not (self._table.counts.any() or self._table.failures):
             return []
-        return self._make_findings(trainer, pl_module)
+        return self.compute_findings(trainer, pl_module)
 
     def _findings_of_rank(self, trainer: Trainer) -> list[Finding]:
         """Name the samples that have failed since the last exchange, also in a step that has raised."""

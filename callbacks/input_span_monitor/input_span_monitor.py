@@ -36,9 +36,10 @@ from lightning_sgd.callbacks._monitoring.extra_batches import (
     spread_batches,
 )
 from lightning_sgd.callbacks._monitoring.gradient_collector import holds_whole_model
-from lightning_sgd.callbacks._monitoring.messages import not_measured
+from lightning_sgd.callbacks._monitoring.messages import not_measured, with_progress
 from lightning_sgd.callbacks._monitoring.module_state import training_devices
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
+from lightning_sgd.callbacks._monitoring.too_few import with_too_few
 from lightning_sgd.callbacks.input_span_monitor.layer_inputs import (
     Layer,
     count_rows,
@@ -129,7 +130,8 @@ class InputSpanMonitor(Monitor):
         *(f"input_span/{quantity}" for quantity in QUANTITIES),
         "input_span/*/*",
     )
-    takes_passes = True
+    _takes_passes = True
+    _saves_measurements = False
 
     def __init__(
         self,
@@ -159,7 +161,9 @@ class InputSpanMonitor(Monitor):
         expect(
             max_inputs is None or max_inputs >= 1, "max_inputs", "at least 1", max_inputs, remedy
         )
-        super().__init__(every_n_steps, every_n_epochs, max_overhead)
+        super().__init__(
+            every_n_steps=every_n_steps, every_n_epochs=every_n_epochs, max_overhead=max_overhead
+        )
         self.max_batches = max_batches
         self.tol = tol
         self.max_inputs = max_inputs
@@ -178,11 +182,11 @@ class InputSpanMonitor(Monitor):
         self._num_batches = self.max_batches
         self._warned = False
 
-    def identity(self) -> dict[str, Any]:
+    def _identity(self) -> dict[str, Any]:
         """Return the selection of layers, the samples and the interval."""
         names = ("max_batches", "tol", "include", "exclude", "max_inputs")
         own = {name: getattr(self, name) for name in names}
-        return {**own, "loss_fn": getattr(self.loss_fn, "__name__", None), **super().identity()}
+        return {**own, "loss_fn": getattr(self.loss_fn, "__name__", None), **super()._identity()}
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Find the layers."""
@@ -192,7 +196,7 @@ class InputSpanMonitor(Monitor):
         self._candidates = self._small(find_layers(pl_module, self.include, self.exclude))
         self.layers = self._trainable()
         limit = None if self.max_inputs == MAX_INPUTS else self.max_inputs
-        with self.inferring(self.include, self.exclude, limit):
+        with self._inferring(self.include, self.exclude, limit):
             if not self.layers:
                 raise deliberate(
                     ValueError(
@@ -244,12 +248,16 @@ class InputSpanMonitor(Monitor):
         """Return how many layers are measured."""
         return f"spans of the inputs of {_count(len(self.layers))}, from up to {self._num_batches} batches"
 
-    def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+    def compute_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Describe the layer with the largest orthogonal component, and how that component changed."""
         if not self.layers:
             advice = "Raise `max_batches`, or set `max_cost=None`."
             return [not_measured("all layers were skipped.", action=advice)]
-        return [self._with_too_few(self._interpret_spans(), trainer, len(self.looks), enough=2)]
+        return [
+            with_too_few(
+                self._interpret_spans(), trainer, self._schedule, len(self.looks), enough=2
+            )
+        ]
 
     def _interpret_spans(self) -> Finding:
         if not self.looks:
@@ -286,7 +294,7 @@ class InputSpanMonitor(Monitor):
         super().load_state_dict(state_dict)
         self.looks = copy.deepcopy(state_dict["looks"])
 
-    def obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
+    def _obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
         """Return why extra forward passes are not possible; ``None`` if they are."""
         if not holds_whole_model(trainer):
             return f"with {type(trainer.strategy).__name__} ranks may have models of their own; use `ddp`"
@@ -314,7 +322,7 @@ class InputSpanMonitor(Monitor):
             ]
             planned = islice(chain([first], batches), plan.num_batches)
             with recording(grams):
-                for batch in self.progress(planned, plan.num_batches):
+                for batch in with_progress(self, planned, plan.num_batches):
                     compute_loss(trainer, pl_module, batch, self.loss_fn)
         for total in grams:
             reduce_sum(total.gram, trainer.world_size)
@@ -356,13 +364,13 @@ class InputSpanMonitor(Monitor):
         snapshot = sum(param.nbytes for param in pl_module.parameters() if param.requires_grad)
         # The time of a tiny forward pass is overhead, and says nothing about the speed of the device.
         passes = plan.num_batches + plan.operations / max(forward, 1e8)
-        self.expect_cost(trainer, seconds * passes, plan.num_bytes + snapshot)
+        self._expect_cost(trainer, seconds * passes, plan.num_bytes + snapshot)
         return plan
 
     def _measure(self, trainer: Trainer, grams: Sequence[InputGram]) -> Tensor:
         """Return a table of shape (layers, quantities), equal on all ranks, which share the decompositions."""
         table = grams[0].gram.new_zeros(len(grams), len(QUANTITIES))
-        pairs = self.progress(zip(self.layers, grams, strict=True), len(grams), "layers")
+        pairs = with_progress(self, zip(self.layers, grams, strict=True), len(grams), "layers")
         for index, (layer, total) in enumerate(pairs):
             if index % trainer.world_size == trainer.global_rank and total.gram.any():
                 weight = torch.stack([matrix.read() for matrix in layer.matrices])

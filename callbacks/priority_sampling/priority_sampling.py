@@ -27,7 +27,7 @@ from lightning_sgd._run.length import num_training_epochs, num_training_steps, r
 from lightning_sgd._run.log import is_log_due, log_metrics
 from lightning_sgd._run.observer import observe
 from lightning_sgd._run.preflight import preflight
-from lightning_sgd._run.reporter import Reporter, ResultStore, report_findings
+from lightning_sgd._run.reporter import HasFindings, Reporter
 from lightning_sgd._tensors.distributed import gather_numbers
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks.priority_sampling.borrowed import replace_train_dataloader
@@ -63,7 +63,7 @@ if TYPE_CHECKING:
 
 
 @check_arguments
-class PrioritySampling(Reporter, TrainerCallback):
+class PrioritySampling(HasFindings, TrainerCallback):
     r"""Draw samples with a high score more often, and weight their losses (importance sampling).
 
     Sample i of N has a score :math:`s_i`, measured when it was last trained on. It is drawn with probability
@@ -226,7 +226,7 @@ class PrioritySampling(Reporter, TrainerCallback):
         self._warned = False
         self._is_data_checked = True  # stays so with the user's own sampler
         self._told_at = -1  # optimizer steps when the values of an epoch were logged
-        self._result_store = ResultStore()
+        self._reporter = Reporter(self)
 
     @property
     def state_key(self) -> str:
@@ -295,7 +295,7 @@ class PrioritySampling(Reporter, TrainerCallback):
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Observe which hooks preprocess the batches, for the passes that refresh the scores."""
-        self._clear_findings(trainer)
+        self._reporter.begin_fit(trainer)
         if self.run is None and not self._is_passive:
             discard_train_dataloader(trainer)  # older releases keep that of LearningRateFinder
         if self.refresh_every_n_epochs is not None:
@@ -314,7 +314,7 @@ class PrioritySampling(Reporter, TrainerCallback):
         settings = self._everything()
         sampler = self._running.sampler
         warn_of_run_length(trainer, settings)
-        self._announce_start(trainer, describe_start(trainer, sampler, settings))
+        self._reporter.announce_start(trainer, describe_start(trainer, sampler, settings))
 
     # Training.
 
@@ -363,7 +363,7 @@ class PrioritySampling(Reporter, TrainerCallback):
             log_metrics(trainer, values, num_uncounted=1)
         divergence = self._running.find_divergence()
         if divergence is not None:
-            self._store_warnings(trainer, [divergence])
+            self._reporter.store_warnings(trainer, [divergence])
         if self._running.sampler.num_not_finite and not self._warned:
             self._warned = True
             rank_zero_warn(
@@ -373,7 +373,7 @@ class PrioritySampling(Reporter, TrainerCallback):
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Announce the effective sample size and the hardest samples, and save the figure."""
         if self._is_passive:
-            report_findings(trainer, self, [result("see the earlier instance.")])
+            self._reporter.report(trainer, [result("see the earlier instance.")])
             return
         # The scores of an unfinished group stay out of the sampler, so that a later checkpoint resumes exactly.
         self._running.exchange_scores()
@@ -381,7 +381,7 @@ class PrioritySampling(Reporter, TrainerCallback):
             # The training ended within an epoch.
             log_metrics(trainer, self._shares(self._running.spread()))
         figure = self._save_figure(trainer)
-        report_findings(trainer, self, self._running.make_findings(), files=figure)
+        self._reporter.report(trainer, self._running.make_findings(), files=figure)
 
     def _findings_so_far(self, trainer: Trainer) -> list[Finding]:
         return self._running.make_findings()

@@ -2,37 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from math import isfinite
 from statistics import fmean
-from typing import Any, NamedTuple
+from typing import Any
 
 from lightning.pytorch import Trainer
-from lightning.pytorch.callbacks import EarlyStopping, Timer
 from lightning.pytorch.utilities import rank_zero_info
 
-from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._run.length import steps_per_batch
+from lightning_sgd.callbacks._monitoring.budget import PLANNED
 from lightning_sgd.callbacks._monitoring.layer_names import name_first
+from lightning_sgd.callbacks._monitoring.schedule import Schedule
 from lightning_sgd.callbacks.rank_monitor.feature_findings import EXTREMES
 from lightning_sgd.callbacks.rank_monitor.features import FeatureTracker
 from lightning_sgd.callbacks.rank_monitor.verdict import MIN_DURATION, Mode
-
-
-class Plan(NamedTuple):
-    """When the weights are measured, which the features follow.
-
-    Attributes:
-        run_length: The optimizer steps of the run.
-        is_due: Tells whether a measurement is due within a number of optimizer steps.
-        is_due_after_epoch: Whether one is due at the end of this epoch.
-        budget: The seconds that observing training steps may have taken so far; ``None`` if there is no limit.
-    """
-
-    run_length: float
-    is_due: Callable[[int], bool]
-    is_due_after_epoch: bool
-    budget: float | None
 
 
 class FeatureMonitor:
@@ -45,8 +28,6 @@ class FeatureMonitor:
         self._has_named_unseen = False
         self._needs_samples = False  # in the validation in progress
         self._is_confirmed = False
-        self._timers: list[Timer] = []
-        self._early_stops: list[EarlyStopping] = []
 
     @property
     def seconds(self) -> float:
@@ -58,18 +39,15 @@ class FeatureMonitor:
         self._steps_per_batch = steps_per_batch(trainer)
         self._has_named_unseen = False
         self._is_confirmed = False
-        callbacks = trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
-        self._timers = [each for each in callbacks if is_instance(each, Timer)]
-        self._early_stops = [each for each in callbacks if is_instance(each, EarlyStopping)]
         self._first_step = None if self.tracker.times else trainer.global_step
 
-    def begin_batch(self, trainer: Trainer, batch: Any, batch_idx: int, plan: Plan) -> None:
+    def begin_batch(self, trainer: Trainer, batch: Any, batch_idx: int, schedule: Schedule) -> None:
         """Observe a batch if it belongs to the first step, a measurement is near, or a collapse is suspected."""
-        if self._observes_batch(trainer, batch_idx, plan):
+        if self._observes_batch(trainer, batch_idx, schedule):
             self.tracker.begin_batch(trainer, batch)
             return
         self.tracker.skip_batch()
-        if self._needs_verdict(trainer.global_step, plan):
+        if self._needs_verdict(trainer.global_step, schedule):
             self.tracker.begin_confirming_batch(trainer, batch)
 
     def end_batch(self, trainer: Trainer) -> None:
@@ -140,7 +118,7 @@ class FeatureMonitor:
         self.tracker.num_batches = 0
         self.tracker.observer.cancel()  # of a last batch that the module has skipped
 
-    def _observes_batch(self, trainer: Trainer, batch_idx: int, plan: Plan) -> bool:
+    def _observes_batch(self, trainer: Trainer, batch_idx: int, schedule: Schedule) -> bool:
         """Return whether a measurement that gets features may come within the window of batches that begins now."""
         if self._first_step is not None:
             return True
@@ -148,29 +126,24 @@ class FeatureMonitor:
         window = self.tracker.window
         ends_epoch = trainer.is_last_batch or batch_idx + window >= trainer.num_training_batches
         ahead = max((batch_idx % size + window) // size, ends_epoch) * self._steps_per_batch
-        if self._may_end(trainer, ahead, plan, may_stop_early=ends_epoch):
+        if schedule.may_end_within(trainer, ahead, ends_epoch=ends_epoch):
             return True
-        is_due = plan.is_due(ahead) or (ends_epoch and plan.is_due_after_epoch)
+        is_due_after_epoch = ends_epoch and schedule.is_due_after_epoch(trainer, ahead=1)
+        is_due = is_due_after_epoch or schedule.is_due(trainer, ahead)
         has_begun = self.tracker.num_batches > 0
-        return is_due and (has_begun or self._can_afford(plan))
+        return is_due and (has_begun or self._can_afford(schedule))
 
-    def _needs_verdict(self, step: int, plan: Plan) -> bool:
+    def _needs_verdict(self, step: int, schedule: Schedule) -> bool:
         """Return whether the next batch may decide on a collapse, or is the last from which one could still persist."""
         verdict = self.tracker.verdict
         size = self._steps_per_batch
-        is_last_chance = size <= plan.run_length - step - MIN_DURATION < 2 * size
+        is_last_chance = size <= schedule.run_length - step - MIN_DURATION < 2 * size
         return not verdict.is_confirmed and (is_last_chance or verdict.awaits_training_batch(step))
 
-    def _may_end(self, trainer: Trainer, ahead: int, plan: Plan, *, may_stop_early: bool) -> bool:
-        """Return whether training may end within ``ahead`` optimizer steps."""
-        step = trainer.global_step
-        if may_stop_early and any(x.wait_count + 1 >= x.patience for x in self._early_stops):
+    def _can_afford(self, schedule: Schedule) -> bool:
+        """Return whether observing training steps is within its own budget, which equals that of the weights."""
+        max_overhead = schedule.budget.max_overhead
+        if max_overhead is None:
             return True
-        for timer in self._timers:
-            left = timer.time_remaining()
-            if left is not None and left * step <= 2 * ahead * timer.time_elapsed():
-                return True
-        return step + ahead >= plan.run_length
-
-    def _can_afford(self, plan: Plan) -> bool:
-        return plan.budget is None or self.tracker.observer.seconds[Mode.TRAINING] <= plan.budget
+        spent = self.tracker.observer.seconds[Mode.TRAINING]
+        return spent <= PLANNED * max_overhead * schedule.seconds

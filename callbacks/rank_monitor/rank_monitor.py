@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
-from functools import partial
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
@@ -28,9 +26,10 @@ from lightning_sgd._run.finding import Finding, with_caveat, with_details
 from lightning_sgd._run.preflight import ENOUGH_MEASUREMENTS
 from lightning_sgd._tensors.distributed import reduce_sum
 from lightning_sgd._tensors.shards import free_gathered_weights, is_sharded, refuse_flattened_model
-from lightning_sgd.callbacks._monitoring.messages import describe_overhead
+from lightning_sgd.callbacks._monitoring.budget import Sizes
+from lightning_sgd.callbacks._monitoring.messages import with_progress
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
-from lightning_sgd.callbacks._monitoring.schedule import PLANNED, Sizes
+from lightning_sgd.callbacks._monitoring.too_few import with_too_few
 from lightning_sgd.callbacks.rank_monitor.adapters import AdapterRank, judge_adapters
 from lightning_sgd.callbacks.rank_monitor.bound import BoundTracker
 from lightning_sgd.callbacks.rank_monitor.feature_findings import (
@@ -38,7 +37,7 @@ from lightning_sgd.callbacks.rank_monitor.feature_findings import (
     find_feature_problems,
     rule_out_collapse,
 )
-from lightning_sgd.callbacks.rank_monitor.feature_monitor import FeatureMonitor, Plan
+from lightning_sgd.callbacks.rank_monitor.feature_monitor import FeatureMonitor
 from lightning_sgd.callbacks.rank_monitor.findings import (
     MIN_STEPS,
     find_dead_matrices,
@@ -186,7 +185,7 @@ class RankMonitor(Monitor):
         "rank/*/*",
     )
 
-    has_history: ClassVar[bool] = True
+    _has_history = True
 
     def __init__(
         self,
@@ -218,14 +217,17 @@ class RankMonitor(Monitor):
             full_every_n_looks,
             "With 1 every measurement includes all measures.",
         )
-        super().__init__(every_n_steps, every_n_epochs, max_overhead, full_every_n_looks)
+        super().__init__(
+            every_n_steps=every_n_steps, every_n_epochs=every_n_epochs, max_overhead=max_overhead
+        )
+        self._schedule.budget.full_every = full_every_n_looks
         wanted: tuple[Measure, ...] = tuple(dict.fromkeys((*measures, NORM)))
         self.spectra = SpectralMeasures(measures=wanted, tol=tol, tol_norm=tol_norm, method=method)
         cheap = tuple(measure for measure in wanted if measure in CHEAPEST)
         self.norms = SpectralMeasures(measures=cheap, method="cheap")
-        self.schedule.has_cheap_measurement = cheap != wanted
+        self._schedule.budget.has_cheap_measurement = cheap != wanted
         if not log_bound:  # the bound needs the current norm of every matrix
-            self.schedule.sizes = SIZES
+            self._schedule.budget.sizes = SIZES
         self.include = include
         self.exclude = exclude
         self.min_side = min_side
@@ -254,15 +256,15 @@ class RankMonitor(Monitor):
         self._names = []
         self._rotation = Rotation()
 
-    def identity(self) -> dict[str, Any]:
+    def _identity(self) -> dict[str, Any]:
         """Return the measures, the selection of matrices, and the interval."""
         identity: dict[str, Any] = {
             "keys": list(self.spectra.keys),
             "include": self.include,
             "exclude": self.exclude,
             "min_side": self.min_side,
-            "every": self.schedule.every,
-            "unit": self.unit,
+            "every": self._schedule.budget.every,
+            "unit": self._schedule.unit,
         }
         # Only if set: existing checkpoints have keys without it.
         if self.include_frozen:
@@ -279,7 +281,7 @@ class RankMonitor(Monitor):
         self._feature_monitor.tracker.observer.failure = None
         self._feature_monitor.tracker.track(self.matrices)  # for the sanity check
         given_min_side = None if self.min_side == MIN_SIDE else self.min_side
-        with self.inferring(self.include, self.exclude, given_min_side):
+        with self._inferring(self.include, self.exclude, given_min_side):
             self._expect_matrices(pl_module)
 
     def _expect_matrices(self, pl_module: LightningModule) -> None:
@@ -327,7 +329,7 @@ class RankMonitor(Monitor):
     ) -> None:
         """Observe the features of this batch, if it belongs to the first step or a measurement is near."""
         if self._reads_features:
-            self._feature_monitor.begin_batch(trainer, batch, batch_idx, self._plan(trainer))
+            self._feature_monitor.begin_batch(trainer, batch, batch_idx, self._schedule)
 
     def on_validation_batch_start(
         self,
@@ -382,7 +384,7 @@ class RankMonitor(Monitor):
         if self._reads_features and self._feature_monitor.ends_first_step(trainer):
             values = self._record_features(trainer)
             if values:
-                self._log(trainer, values, num_uncounted=1)
+                self._log_measurement(trainer, values, num_uncounted=1)
         self._warn_of_collapse(trainer, pl_module)
 
     def on_exception(
@@ -397,21 +399,23 @@ class RankMonitor(Monitor):
     def measure(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Take all measures, of as many matrices as the budget allows."""
         has_new = self._track_unfrozen(pl_module)
-        if self.schedule.begin is None:
+        if self._schedule.budget.begin is None:
             seconds, num_bytes = estimate_cost(self.matrices, self.spectra)
             if self.measure_features:
                 num_bytes += self._feature_monitor.tracker.num_bytes
-            self.expect_cost(trainer, seconds / trainer.world_size, num_bytes)
+            self._expect_cost(trainer, seconds / trainer.world_size, num_bytes)
         if has_new or not self.history.times:  # every matrix needs a first value
-            self.size = self.schedule.sizes.full
-        chosen = self._rotation.take(self.matrices, self.size / self.schedule.sizes.full)
+            self._schedule.size = self._schedule.budget.sizes.full
+        chosen = self._rotation.take(
+            self.matrices, self._schedule.size / self._schedule.budget.sizes.full
+        )
         table = self._measure(trainer, pl_module, self.spectra, chosen)
         # Frozen matrices that were asked for may change without gradients, as a moving average does.
         if not self.include_frozen and any(matrix.is_trainable for matrix in self.matrices):
             self._rotation.skip_frozen(self.matrices, chosen)
         return self._record(trainer, table, chosen, full=True) | self._record_features(trainer)
 
-    def measure_cheaply(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
+    def _measure_cheaply(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
         """Take only the measures that need no singular values but the largest."""
         chosen = self._rotation.take(self.matrices)
         table = self._measure(trainer, pl_module, self.norms, chosen)
@@ -446,7 +450,7 @@ class RankMonitor(Monitor):
                 "RankMonitor starts a new history: the checkpoint has other layers."
             )
             self.reset()
-            self.schedule.reset()
+            self._schedule.budget.reset()
             return []
         return restored
 
@@ -500,7 +504,7 @@ class RankMonitor(Monitor):
         if not self.measure_features:
             return {}
         return self._feature_monitor.measure(
-            trainer, is_final=self._is_final, log_layers=self.log_layers
+            trainer, is_final=self._schedule.is_final, log_layers=self.log_layers
         )
 
     def _warn_of_collapse(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -511,26 +515,16 @@ class RankMonitor(Monitor):
     def _log_changed_count(self, trainer: Trainer, num_uncounted: int) -> None:
         """Log the number of collapsed layers, if batches between measurements have changed it; a collective."""
         tracker = self._feature_monitor.tracker
-        end = trainer.global_step if self._is_final else None
+        end = trainer.global_step if self._schedule.is_final else None
         tracker.share_count(trainer, end)
         if tracker.num_collapsed != self._last_values.get("rank/num_collapsed", 0):
-            self._log(trainer, {"rank/num_collapsed": float(tracker.num_collapsed)}, num_uncounted)
+            self._log_measurement(
+                trainer, {"rank/num_collapsed": float(tracker.num_collapsed)}, num_uncounted
+            )
 
     @property
     def _reads_features(self) -> bool:
         return self.measure_features and not self._unsupported
-
-    def _plan(self, trainer: Trainer) -> Plan:
-        budget = None
-        if self.schedule.max_overhead is not None:
-            budget = PLANNED * self.schedule.max_overhead * self._seconds()
-        is_due = self.unit == "epoch" and self.schedule.is_due(self._count(trainer) + 1)
-        return Plan(
-            run_length=self._run_length,
-            is_due=partial(self.is_due, trainer),
-            is_due_after_epoch=is_due,
-            budget=budget,
-        )
 
     def _measure_if_affordable(self, trainer: Trainer, *args: Any, **kwargs: Any) -> None:
         super()._measure_if_affordable(trainer, *args, **kwargs)
@@ -540,12 +534,9 @@ class RankMonitor(Monitor):
             self._feature_monitor.tracker.share_verdict(trainer, trainer.global_step)
             self._log_changed_count(trainer, num_uncounted=0)
 
-    def _describe_overhead(self) -> str:
-        if not self._last_keys:
-            return ""
-        seconds = self._feature_monitor.seconds
-        schedule = replace(self.schedule, spent=self.schedule.spent + seconds)
-        return describe_overhead(schedule, self._seconds_before - seconds)
+    @property
+    def _hook_seconds(self) -> float:
+        return self._feature_monitor.seconds
 
     def _adapters(self) -> dict[int, AdapterRank]:
         """Return the latest effective rank of each adapter, by column."""
@@ -569,7 +560,7 @@ class RankMonitor(Monitor):
         num_frozen = len({matrix.name for matrix in self._selected} - set(self._names))
         if num_frozen:
             text += f", excluding {num_frozen} frozen"
-        if self.schedule.alternates:
+        if self._schedule.budget.alternates:
             cheap = ", ".join(key for key in self.norms.keys if key != NORM) or "norms"
             text += detail(f", at some intervals only {cheap}")
         if self.bound is None:
@@ -579,7 +570,7 @@ class RankMonitor(Monitor):
             return text + f", with a bound for {num_bounded} of them"
         return text + ", the bound is not applicable" + detail(" to this optimizer or precision")
 
-    def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+    def compute_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Return whether anything has collapsed or died, and how much of r the adapters use."""
         end = trainer.global_step
         adapters = self._adapters()
@@ -609,7 +600,7 @@ class RankMonitor(Monitor):
             where = "other layers" if adapters else "weights"
             verdict = with_details(verdict, f"In the {where}, {history.describe(names, end)}.")
         verdict = with_details(verdict, describe_extremes(latest, step, end))
-        return [self._with_too_few(verdict, trainer, num_measurements), *findings]
+        return [with_too_few(verdict, trainer, self._schedule, num_measurements), *findings]
 
     def _find_warnings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Return a divergence or a collapse. Vanished matrices may yet grow."""
@@ -630,7 +621,7 @@ class RankMonitor(Monitor):
             return with_caveat(finding, caveat)
         return finding
 
-    def publish(self, trainer: Trainer) -> str:
+    def _publish(self, trainer: Trainer) -> str:
         """Publish the heat map."""
         if not self.save_figure:
             return ""
@@ -677,14 +668,14 @@ class RankMonitor(Monitor):
         panels = self._feature_monitor.tracker.panels(len(self._names))
         return draw_heat_map(title, self._names, times, fractions, notes, panels)
 
-    def results(self) -> dict[str, Any]:
+    def _results(self) -> dict[str, Any]:
         """Return the history, and the sizes of the matrices."""
         shapes = [list(matrix.shape) for matrix in self.matrices]
-        return {**super().results(), "shapes": shapes, "max_ranks": self._max_ranks}
+        return {**super()._results(), "shapes": shapes, "max_ranks": self._max_ranks}
 
-    def load_results(self, results: dict[str, Any]) -> None:
-        """Restore :meth:`results`."""
-        super().load_results(results)
+    def _load_results(self, results: dict[str, Any]) -> None:
+        """Restore :meth:`_results`."""
+        super()._load_results(results)
         self._max_ranks = results["max_ranks"]
         names = results["state"]["names"]
         nowhere = nn.Module()
@@ -701,7 +692,7 @@ class RankMonitor(Monitor):
             ModuleNotFoundError: If matplotlib is not installed.
             RuntimeError: If nothing was measured.
         """
-        self.fetch_results()
+        self._fetch_results()
         if not self.history.times:
             raise RuntimeError("No measurements recorded. Call `plot()` after `Trainer.fit()`.")
         return self._heat_map()
@@ -734,7 +725,7 @@ class RankMonitor(Monitor):
 
     def _read_own(self, chosen: list[int], rank: int, world_size: int) -> Iterator[Tensor]:
         """Yield those of the chosen matrices that this rank measures."""
-        for position, index in enumerate(self.progress(chosen, len(chosen), "matrices")):
+        for position, index in enumerate(with_progress(self, chosen, len(chosen), "matrices")):
             if position % world_size == rank:
                 yield self.matrices[index].read_compact()
             elif self._is_sharded:

@@ -21,7 +21,7 @@ from lightning_sgd._run.folders import file_names, log_folder, path_of
 from lightning_sgd._run.log import is_log_due, log_metrics
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.protocols import SkipsSteps
-from lightning_sgd._run.reporter import Reporter, ResultStore, report_findings
+from lightning_sgd._run.reporter import HasFindings, Reporter
 from lightning_sgd._run.run import Run
 from lightning_sgd._tensors.distributed import gather_texts
 from lightning_sgd.callbacks.skip_bad_steps.guard import StepGuard
@@ -34,7 +34,7 @@ FOLDER = "bad_batches"
 
 
 @check_arguments
-class SkipBadSteps(Reporter, TrainerCallback):
+class SkipBadSteps(HasFindings, TrainerCallback):
     """Skip optimizer steps whose gradient is not finite or is a severe spike, and report their cause.
 
     A severe spike is a gradient norm, before clipping, of more than 16 times the median of the last 64 steps, and far
@@ -76,7 +76,7 @@ class SkipBadSteps(Reporter, TrainerCallback):
         self._guard: StepGuard | None = None
         self._attached = ExitStack()
         self._last_logged: tuple[int, int] | None = None  # the step and the count
-        self._result_store = ResultStore()
+        self._reporter = Reporter(self)
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Forget an earlier run, unless this ``fit`` continues it. Lightning restores a checkpoint after this hook."""
@@ -87,7 +87,7 @@ class SkipBadSteps(Reporter, TrainerCallback):
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Reject a strategy under which no step can be skipped."""
-        self._clear_findings(trainer)
+        self._reporter.begin_fit(trainer)
         reject_unsupported(trainer)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -104,7 +104,7 @@ class SkipBadSteps(Reporter, TrainerCallback):
         patches = self._attached.enter_context(Patches())
         patches.replace(plugin, "optimizer_step", partial(self._step, plugin.optimizer_step))
         self._attached.enter_context(register_optimizer_step_pre_hook(guard.before_any_step))
-        self._announce_start(
+        self._reporter.announce_start(
             trainer,
             f"skips steps whose gradient is not finite, or has a norm of {SEVERE:g} times the recent median.",
         )
@@ -140,7 +140,7 @@ class SkipBadSteps(Reporter, TrainerCallback):
             self._warn(trainer)
         if (last_skip := self._guard.last_skip) is not None:
             self._reject_divergence(trainer, last_skip)
-            if not self._early_warnings:
+            if not self._reporter.early_warnings:
                 self._warn(trainer)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -153,7 +153,7 @@ class SkipBadSteps(Reporter, TrainerCallback):
         with Run.of(trainer).reporting(f"{folder} cannot be listed"):
             if trainer.is_global_zero and self._log.count and file_names(folder):
                 files = f"Batches: {folder}"
-        report_findings(trainer, self, [self._log.finding(trainer.world_size)], files=files)
+        self._reporter.report(trainer, [self._log.finding(trainer.world_size)], files=files)
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
@@ -207,8 +207,8 @@ class SkipBadSteps(Reporter, TrainerCallback):
     def _warn(self, trainer: Trainer) -> None:
         if self._log.count:
             finding = self._log.finding(trainer.world_size)
-            self._warn_now(trainer, finding)
-            self._store_warnings(trainer, [finding])
+            self._reporter.warn_now(trainer, finding)
+            self._reporter.store_warnings(trainer, [finding])
 
     def _findings_so_far(self, trainer: Trainer) -> list[Finding]:
         return [self._log.finding(trainer.world_size)] if self._log.count else []

@@ -32,7 +32,7 @@ from lightning_sgd._run.finding import Finding, result
 from lightning_sgd._run.length import num_training_steps
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.protocols import HasReplicas, SavesRanks, SharesWeights
-from lightning_sgd._run.reporter import Reporter, ResultStore, report_findings
+from lightning_sgd._run.reporter import HasFindings, Reporter
 from lightning_sgd._run.tail_start import expect_tail_start, is_before_tail, num_steps_before_tail
 from lightning_sgd._tensors.shards import is_sharded, refuse_flattened_model
 from lightning_sgd.callbacks._training._renamed_keys import RenamedKeys
@@ -81,7 +81,7 @@ class LoopPatches(Patches):
 
 
 @check_arguments
-class TailAveraging(Reporter, TrainerCallback):
+class TailAveraging(HasFindings, TrainerCallback):
     r"""Average the weights over the last part of a run (as in SWA) or exponentially (EMA), and evaluate the average.
 
     With the weights :math:`w_t` after step t of T, the average is
@@ -186,7 +186,7 @@ class TailAveraging(Reporter, TrainerCallback):
         self._loop_patches = LoopPatches()
         self._was_trainable: dict[int, bool] = {}  # by `id`, at the last step of its optimizer
         self._reset()
-        self._result_store = ResultStore()
+        self._reporter = Reporter(self)
 
     def _reset(self) -> None:
         self._weights.reset()
@@ -205,7 +205,7 @@ class TailAveraging(Reporter, TrainerCallback):
     @property
     def num_averaged(self) -> int:
         """How many iterates are in the average."""
-        self._restore(self._result_store.state.take())
+        self._restore(self._reporter.store.state.take())
         return self._weights.num_updates
 
     def first_effect(self, trainer: Trainer) -> tuple[float, str]:
@@ -239,10 +239,10 @@ class TailAveraging(Reporter, TrainerCallback):
             self._keeps = "validate" in self.use_for and is_only_average_in_use(trainer, self)
         else:
             self._keeps = self.keep_average
-        self._restore(self._result_store.state.take())
+        self._restore(self._reporter.store.state.take())
         if stage != TrainerFn.FITTING or self._keeps:
             # New workers may start before the main process has taken the results.
-            self._restore(self._result_store.state.peek())
+            self._restore(self._reporter.store.state.peek())
         self._is_resumed = False
         if stage == TrainerFn.FITTING:
             # Before a strategy or a checkpoint sets any weights.
@@ -268,7 +268,7 @@ class TailAveraging(Reporter, TrainerCallback):
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Reject flattened parameters."""
-        self._clear_findings(trainer)
+        self._reporter.begin_fit(trainer)
         refuse_flattened_model(pl_module, "TailAveraging")
         self._loop_patches.wrap(trainer.fit_loop, "run", partial(self._train, trainer, pl_module))
 
@@ -304,7 +304,7 @@ class TailAveraging(Reporter, TrainerCallback):
         self._weights_only.attach(trainer, values if is_saved else dict, is_kept=self._keeps)
         if self.use_for or self._keeps:
             self._own_average.attach(trainer)
-        self._announce_start(trainer, self._introduction(pl_module))
+        self._reporter.announce_start(trainer, self._introduction(pl_module))
 
     def _find_first_step(
         self, trainer: Trainer, pl_module: LightningModule, *, is_old: bool
@@ -353,10 +353,10 @@ class TailAveraging(Reporter, TrainerCallback):
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Announce what is in the average."""
         is_kept = self._module_weights.hold is Hold.ENDING
-        report_findings(trainer, self, [self._judge(trainer, is_kept=is_kept)])
+        self._reporter.report(trainer, [self._judge(trainer, is_kept=is_kept)])
 
     def _report_from_checkpoint(self, trainer: Trainer) -> None:
-        report_findings(trainer, self, [self._judge(trainer, is_kept=self._keeps)])
+        self._reporter.report(trainer, [self._judge(trainer, is_kept=self._keeps)])
 
     def _judge(self, trainer: Trainer, *, is_kept: bool) -> Finding:
         first = self._first_step + self.every_n_steps
@@ -379,9 +379,9 @@ class TailAveraging(Reporter, TrainerCallback):
             if isinstance(other, TailAveraging) and other is not self:
                 held.expect_return_of(other._module_weights.last_iterate)
         # Also without an average, which supersedes that of an earlier run.
-        if self._result_store.state.is_in_worker:
+        if self._reporter.store.state.is_in_worker:
             state = gathered(self.state_dict(), trainer.local_rank == 0)
-            self._result_store.leave_state(trainer, {**state, "last_weights": held.samples})
+            self._reporter.store.leave_state(trainer, {**state, "last_weights": held.samples})
 
     # Evaluation. Inside the swaps of a strategy or of the user's EMA, whatever the order of the callbacks; and so that
     # hooks for the end of the epoch still find the average.
@@ -494,7 +494,7 @@ class TailAveraging(Reporter, TrainerCallback):
     def state_dict(self) -> dict[str, Any]:
         """Return the average, the statistics that belong to it, and the counts."""
         held = self._module_weights
-        self._restore(self._result_store.state.take())
+        self._restore(self._reporter.store.state.take())
         samples = {name: x for name, x in held.samples.items() if name in held.last_iterate}
         kept = {"last_iterate": held.last_iterate, "saved_samples": samples}
         return {
@@ -509,7 +509,7 @@ class TailAveraging(Reporter, TrainerCallback):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore :meth:`state_dict`."""
         held = self._module_weights
-        self._result_store.state.take()  # superseded
+        self._reporter.store.state.take()  # superseded
         self._is_resumed = True
         self._weights.load_state_dict(state_dict)
         self._statistics.load_state_dict(state_dict)

@@ -26,8 +26,9 @@ from lightning_sgd._run.preflight import steps_left
 from lightning_sgd._tensors.distributed import gather_numbers, reduce_max
 from lightning_sgd._tensors.shards import refuse_sharded_model
 from lightning_sgd.callbacks._monitoring.extra_batches import side_effect_free
-from lightning_sgd.callbacks._monitoring.messages import not_measured
+from lightning_sgd.callbacks._monitoring.messages import not_measured, with_progress
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
+from lightning_sgd.callbacks._monitoring.too_few import describe_too_few, with_too_few
 from lightning_sgd.callbacks.tangent_kernel_monitor.cost import (
     WithProgress,
     affordable_samples,
@@ -151,8 +152,8 @@ class TangentKernelMonitor(Monitor):
             "overlap",
         )
     )
-    has_history: ClassVar[bool] = True
-    takes_passes = True
+    _has_history = True
+    _takes_passes = True
 
     def __init__(
         self,
@@ -172,7 +173,9 @@ class TangentKernelMonitor(Monitor):
         save_figure: bool = True,
         class_dim: int | None = None,
     ) -> None:
-        super().__init__(every_n_steps, every_n_epochs, max_overhead)
+        super().__init__(
+            every_n_steps=every_n_steps, every_n_epochs=every_n_epochs, max_overhead=max_overhead
+        )
         expect_layout(class_dim)
         self.class_dim = class_dim
         expect_whole(num_samples, 1, "num_samples", "The default is 1024.")
@@ -207,12 +210,12 @@ class TangentKernelMonitor(Monitor):
         self._num_used: int | None = None
         """Samples of a measurement; ``None`` before the first one."""
 
-    def identity(self) -> dict[str, Any]:
+    def _identity(self) -> dict[str, Any]:
         """Return the settings of the measurement, and the interval."""
         names = ("num_samples", "num_products", "loss", "lr", "log_change", "keys", "seed")
         forward_fn = getattr(self.forward_fn, "__name__", None)
         own = {name: getattr(self, name) for name in names}
-        return {**own, "forward_fn": forward_fn, **super().identity()}
+        return {**own, "forward_fn": forward_fn, **super()._identity()}
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Reject sharded parameters."""
@@ -228,7 +231,7 @@ class TangentKernelMonitor(Monitor):
             torch.compiler.set_stance("force_eager"),  # compiled parts have no second derivative
         ):
             batch = load_batch(trainer, self.num_samples, self.seed)
-            with self.inferring(*self.keys, self.forward_fn, self.loss, self.class_dim):
+            with self._inferring(*self.keys, self.forward_fn, self.loss, self.class_dim):
                 problem = pose_problem(
                     pl_module, batch, self.keys, self.forward_fn, self.loss, self.class_dim
                 )
@@ -239,11 +242,13 @@ class TangentKernelMonitor(Monitor):
                 return {}
             problem = problem.first(self._num_used)
             kernel = problem.kernel(self.batch_size, scales)
-            self.expect_cost(
+            self._expect_cost(
                 trainer, seconds, kernel.num_bytes + 8 * self.num_products * kernel.shape[0]
             )
             matrix, residual = residual_of(kernel, problem.targets, self.loss)
-            ticks = self.progress(range(self.num_products), self.num_products, "kernel products")
+            ticks = with_progress(
+                self, range(self.num_products), self.num_products, "kernel products"
+            )
             curve = ErrorCurve.measure(WithProgress(matrix, ticks), residual, self.num_products)
             change = self._compare_kernel(kernel) if self.log_change else {}
         left = math.nan
@@ -276,7 +281,7 @@ class TangentKernelMonitor(Monitor):
         with trainer.precision_plugin.val_step_context():
             (seconds,) = reduce_max(trainer, [product_seconds(problem, self.batch_size)])
         seconds *= self.num_products + (_SKETCH_PRODUCTS if self.log_change else 0)
-        if self.schedule.max_overhead is not None and self.last is None:
+        if self._schedule.budget.max_overhead is not None and self.last is None:
             self._num_used = affordable_samples(self._num_used, seconds)
         return seconds * self._num_used
 
@@ -322,13 +327,13 @@ class TangentKernelMonitor(Monitor):
         how = detail(f", by {self.num_products} products with it{only}")
         return f"how fast the tangent kernel reduces the {loss} of {samples}" + how
 
-    def _make_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
+    def compute_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Describe what further steps would learn, and whether the learning rate is too high."""
-        few = self.too_few(trainer, self._num_looks).strip()
+        few = describe_too_few(trainer, self._schedule, self._num_looks).strip()
         now = self.last
         if now is None:
             finding = not_measured("no error was measured.")
-            return [self._with_too_few(finding, trainer, self._num_looks)]
+            return [with_too_few(finding, trainer, self._schedule, self._num_looks)]
         warnings = self._find_warnings(trainer, pl_module)
         if warnings:
             return [with_details(each, few) for each in warnings]
@@ -370,7 +375,7 @@ class TangentKernelMonitor(Monitor):
         )
         return [diverged(summary, step=now.time)]
 
-    def obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
+    def _obstacle(self, trainer: Trainer, pl_module: LightningModule) -> str | None:
         """Return the reason why nothing can be measured; ``None`` if there is none."""
         if self._num_used == 0:
             return f"a single sample has more than {MAX_OUTPUTS} outputs; use shorter sequences"
@@ -381,7 +386,7 @@ class TangentKernelMonitor(Monitor):
         names = {type(optimizer).__name__ for optimizer in trainer.optimizers}
         return f"the step of {' and '.join(sorted(names))} is not along the gradient"
 
-    def publish(self, trainer: Trainer) -> str:
+    def _publish(self, trainer: Trainer) -> str:
         """Publish the figure, if there is a forecast."""
         if not self.save_figure or self.last is None or self.last.step is None:
             return ""
@@ -394,7 +399,7 @@ class TangentKernelMonitor(Monitor):
             ModuleNotFoundError: If matplotlib is not installed.
             RuntimeError: If no forecast was made.
         """
-        self.fetch_results()
+        self._fetch_results()
         outlooks = [each for each in (self.first, self.last) if each is not None and each.step]
         if not outlooks:
             raise RuntimeError(

@@ -27,7 +27,7 @@ from lightning_sgd._run.finding import Finding, result
 from lightning_sgd._run.log import is_log_due, log_metrics, logger_names
 from lightning_sgd._run.observer import observe
 from lightning_sgd._run.preflight import preflight
-from lightning_sgd._run.reporter import Reporter, ResultStore, report_findings
+from lightning_sgd._run.reporter import HasFindings, Reporter
 from lightning_sgd._tensors.devices import to_host
 from lightning_sgd.callbacks._training._renamed_keys import RenamedKeys
 from lightning_sgd.callbacks.weight_rescaling.find_layers import find_layers
@@ -56,7 +56,7 @@ LARGE_EPS = 1e-2
 
 
 @check_arguments
-class WeightRescaling(Reporter, TrainerCallback):
+class WeightRescaling(HasFindings, TrainerCallback):
     r"""Periodically reset the norms of scale-invariant weights, as a replacement for weight decay.
 
     A layer followed by a normalisation is invariant to the scale of its weight w. SGD steps then only increase the norm
@@ -174,7 +174,7 @@ class WeightRescaling(Reporter, TrainerCallback):
         self._restored: dict[str, Any] | None = None
         self._renamed_keys = RenamedKeys()
         self._reset()
-        self._result_store = ResultStore()
+        self._reporter = Reporter(self)
 
     def _reset(self) -> None:
         self._layers: list[NormalizedLayer] = []
@@ -208,7 +208,7 @@ class WeightRescaling(Reporter, TrainerCallback):
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Reject unsupported configurations."""
-        self._clear_findings(trainer)
+        self._reporter.begin_fit(trainer)
         refuse_training(trainer, pl_module, self.settings)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -231,7 +231,7 @@ class WeightRescaling(Reporter, TrainerCallback):
         if not self._has_begun:
             self._has_begun = True
             self._begin(trainer, pl_module, batch, batch_idx)
-            self._announce_start(trainer, self._describe_start(trainer))
+            self._reporter.announce_start(trainer, self._describe_start(trainer))
         # Lightning leaves out the end of an epoch that was interrupted after its last batch.
         self._end_epochs(trainer.current_epoch)
         if not all(layer.is_frozen for layer in self._unchecked):
@@ -271,7 +271,7 @@ class WeightRescaling(Reporter, TrainerCallback):
                 "Use weight decay unless a trainable layer feeds directly into a normalisation."
             )
         self._release()
-        report_findings(trainer, self, [result(said, action=advice)])
+        self._reporter.report(trainer, [result(said, action=advice)])
 
     def _findings_so_far(self, trainer: Trainer) -> list[Finding]:
         if not self._num_times:
@@ -445,7 +445,7 @@ class WeightRescaling(Reporter, TrainerCallback):
         values = {f"{KEY}/effective_lr": rate, f"{KEY}/norm": norm}
         if self.log_layers:
             values |= {f"{KEY}/effective_lr/{name}": float(own) for name, (_, own) in found.items()}
-        log_metrics(trainer, self._under_own_keys(trainer, values), num_uncounted=1)
+        log_metrics(trainer, self._reporter.under_own_keys(trainer, values), num_uncounted=1)
 
     def _norms_and_rates(self) -> dict[str, tuple[Tensor, Tensor]]:
         found = {name: pair for own in self._optimizers for name, pair in own.rates().items()}

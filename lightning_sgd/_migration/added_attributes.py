@@ -19,19 +19,19 @@ from torch import nn
 
 from lightning_sgd._lightning.namespaces import matching
 from lightning_sgd._lightning.patches import Patches
-from lightning_sgd._run.reporter import Reporter, ResultStore
+from lightning_sgd._run.reporter import HasFindings, Reporter, ResultStore
 from lightning_sgd._run.worker_results import WorkerResults
 from lightning_sgd.callbacks._monitoring._guard import Guard
+from lightning_sgd.callbacks._monitoring.budget import TimeBudget
 from lightning_sgd.callbacks._monitoring.collected import Collected
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector, KeptBatches
 from lightning_sgd.callbacks._monitoring.gradient_monitor import GradientMonitor
-from lightning_sgd.callbacks._monitoring.guarded_callback import GuardedCallback
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.callbacks._monitoring.recorders._batch_sources import Successive, padded_sums
 from lightning_sgd.callbacks._monitoring.recorders.gradient_norms import GradientNorms
 from lightning_sgd.callbacks._monitoring.recorders.gradient_window import GradientWindow
 from lightning_sgd.callbacks._monitoring.recorders.noise_recorder import NoiseRecorder
-from lightning_sgd.callbacks._monitoring.schedule import MeasurementSchedule
+from lightning_sgd.callbacks._monitoring.schedule import Schedule
 from lightning_sgd.callbacks._training._renamed_keys import RenamedKeys
 from lightning_sgd.callbacks.batch_size_doubling.batch_size_doubling import BatchSizeDoubling
 from lightning_sgd.callbacks.byzantine_monitor import ByzantineMonitor
@@ -157,9 +157,45 @@ def _structure(old: Any) -> Structure:
     return Structure.from_state_dict({name: _take(old, f"_{name}", None) for name in names})
 
 
-def _result_store(old: Any) -> Any:
+def _reporter(old: Any) -> Reporter:
+    """Keep the findings and the state from the ranks. The other attributes were set anew by each ``fit``."""
+    reporter = Reporter(old)
+    for name in ("_finding_store", "_result_store"):
+        reporter.store = _take(old, name, reporter.store)
     _take(old, "_worker_results", None)  # its file was that of the process that pickled it
-    return _take(old, "_finding_store", None) or ResultStore()
+    _take(old, "_has_cleaned_up", None)
+    for name in ("_own_keys", "_is_running", "_early_warnings", "_continued_findings"):
+        _take(old, name, None)
+    return reporter
+
+
+def _schedule(old: Any) -> Schedule:
+    """Collect the attributes that a monitor kept beside its time budget."""
+    schedule = Schedule(None, None, None)
+    names = {
+        "schedule": "budget",
+        "size": "size",
+        "unit": "unit",
+        "_has_default_interval": "has_default_interval",
+        "_interval": "interval",
+        "_is_final": "is_final",
+        "_is_interrupted": "is_interrupted",
+        "_last_count": "last_count",
+        "_last_kind": "last_kind",
+        "_measured_at": "measured_at",
+        "_run_length": "run_length",
+        "_clock_start": "_clock_start",
+        "_decided_at": "_decided_at",
+        "_seconds_before": "_seconds_before",
+    }
+    for name, new_name in names.items():
+        setattr(schedule, new_name, _take(old, name, getattr(schedule, new_name)))
+    return schedule
+
+
+def _measurements(old: Any) -> dict[str, dict[int, float]]:
+    """Convert pairs of step and value."""
+    return {key: dict(pairs) for key, pairs in _take(old, "_logged", {}).items()}
 
 
 def never(_: object) -> bool:
@@ -187,7 +223,7 @@ def _samplers(old: Any) -> list[Sampler]:
 
 
 DEFAULTS: dict[type, dict[str, Default]] = {
-    Reporter: {"_result_store": _result_store},
+    HasFindings: {"_reporter": _reporter},
     ResultStore: {"state": lambda _: WorkerResults(), "_sent_findings": lambda _: WorkerResults()},
     # Callbacks and their parts.
     AveragedWeights: {"has_diverged": False},
@@ -216,6 +252,7 @@ DEFAULTS: dict[type, dict[str, Default]] = {
     GradientMonitor: {"_recorder": _recorder},
     GradientWindow: {"_began_at": 0},
     Guard: {
+        "has_cleaned_up": False,
         "is_set_up": False,
         "position": "",
         "rendezvous": None,
@@ -223,9 +260,15 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "_num_calls": lambda _: Counter(),
         "_user_modules": lambda _: set(),
     },
-    GuardedCallback: {"_guard": Guard, "_has_cleaned_up": False},
     HardSampleMonitor: {"_loss_history": lambda _: {}},
-    Monitor: {"_has_spoken": False, "_warning": ""},
+    Monitor: {
+        "_guard": Guard,
+        "_has_spoken": False,
+        "_measurements": _measurements,
+        "_reporter": _reporter,
+        "_schedule": _schedule,
+        "_warning": "",
+    },
     NoiseRecorder: {"_can_draw": _fixed_source},
     NormHistory: {"peaks": lambda _: {}},
     PrioritySampling: {"_automatic": lambda _: []},
@@ -328,13 +371,14 @@ DEFAULTS: dict[type, dict[str, Default]] = {
 """By class; subclasses get the rows of their bases first."""
 
 RENAMED: dict[type, dict[str, str]] = {
-    MeasurementSchedule: {
+    TimeBudget: {
         "glance_cost": "cheap_cost",
         "has_cheap_look": "has_cheap_measurement",
         "is_cheap_look_free": "is_cheap_free",
         "look_cost": "full_cost",
         "spent_on_glances": "spent_on_cheap",
     },
+    Monitor: {"takes_passes": "_takes_passes"},
     UnwrappedStrategy: {"common_model": "averaged_model"},
 }
 """By class, the present name of each attribute that pickles hold under another one."""

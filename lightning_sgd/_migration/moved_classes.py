@@ -15,6 +15,7 @@ from lightning_sgd._inputs.notation import Parsed
 from lightning_sgd._migration.added_attributes import never
 from lightning_sgd._run.reporter import ResultStore
 from lightning_sgd._run.worker_results import WorkerResults
+from lightning_sgd.callbacks._monitoring.budget import Sizes, TimeBudget
 from lightning_sgd.callbacks._monitoring.collected import ExtraPasses
 from lightning_sgd.callbacks._monitoring.gradient_collector import KeptBatches
 from lightning_sgd.callbacks._monitoring.recorders._batch_sources import (
@@ -22,7 +23,6 @@ from lightning_sgd.callbacks._monitoring.recorders._batch_sources import (
     Ranks,
     Successive,
 )
-from lightning_sgd.callbacks._monitoring.schedule import MeasurementSchedule, Sizes
 from lightning_sgd.callbacks.rank_monitor.layers import Layer
 from lightning_sgd.callbacks.rank_monitor.summaries import Summary
 from lightning_sgd.callbacks.rank_monitor.verdict import Check, Mode, Outcome, Streak, Verdict
@@ -59,7 +59,7 @@ MOVED: dict[str, object] = {
     "_run.reporter.FindingStore": ResultStore,
     "_system.loader_workers.WorkerShield": GracePeriod,
     "callbacks._monitoring._kept_batches.KeptBatches": KeptBatches,
-    "callbacks._monitoring.look_schedule.LookSchedule": MeasurementSchedule,
+    "callbacks._monitoring.look_schedule.LookSchedule": TimeBudget,
     "callbacks._monitoring.look_schedule.Sizes": Sizes,
     "callbacks._monitoring.recorders.noise_recorder._Microbatches": Microbatches,
     "callbacks._monitoring.recorders.noise_recorder._Ranks": Ranks,

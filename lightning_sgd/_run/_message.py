@@ -1,7 +1,6 @@
 """Lay out start messages and findings for the terminal, which leaves their details out.
 
-Build a start message with ``+`` from strings and :func:`detail`. An f-string or ``str`` gives its full text,
-which is what public methods return.
+Build a start message with ``+`` from strings and :func:`detail`. An f-string or ``str`` gives its full text.
 
 Example:
     >>> message = "measures the loss" + detail(" every 9 steps") + "."
@@ -16,7 +15,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from lightning_sgd._run.finding import CUSTOM, Finding, capitalized, in_message, sentences
+from lightning_sgd._run.finding import Finding, by_severity, capitalized, sentences
 from lightning_sgd._system.terminal import printable
 
 LOGGER = logging.getLogger("lightning_sgd")
@@ -75,13 +74,13 @@ def is_verbose() -> bool:
     return LOGGER.isEnabledFor(logging.DEBUG)
 
 
-def start_line(name: str, message: MessageLike, *, is_custom: bool = False) -> str:
-    """Return the printed part of a start message, cut to one line unless a subclass has written it."""
+def start_line(name: str, message: MessageLike) -> str:
+    """Return the printed part of a start message, cut to one line."""
     printed = Message.of(message).printed
     if not printed:
         return ""
     line = f"{name}: {printed}"
-    if is_custom or len(line) <= WIDTH:
+    if len(line) <= WIDTH:
         return line
     return _wrap(line.split(), WIDTH - 3)[0].rstrip(",;:.") + "..."
 
@@ -94,10 +93,7 @@ def advice_lines(advice: Finding) -> list[str]:
 
 def closing_lines(name: str, findings: Sequence[Finding], files: str = "") -> list[str]:
     """Lay out the summary and action of each finding, and then ``files``, which says where results were saved."""
-    shown = in_message(findings)
-    if shown[0].code == CUSTOM:
-        text = sentences(shown[0].summary, shown[0].action or "", files)
-        return [f"{name}: {text}"] if text else []
+    shown = by_severity(findings)
     lines: list[str] = []
     for finding in shown:
         advice, _, setting = (finding.action or "").partition("\n")

@@ -11,8 +11,6 @@ from lightning_sgd._system.terminal import printable
 
 SEVERITIES = "warning", "info", "ok"
 """The most severe first."""
-CUSTOM = "custom"
-"""The code of the text that a subclass returns from ``describe_end`` or one of its relatives."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,8 +59,7 @@ class Finding:
             )
         values = {str(name): _plain(value) for name, value in self.values.items()}
         object.__setattr__(self, "values", values)
-        if self.code != CUSTOM:  # which is printed as the user has written it
-            self._remove_control_characters()
+        self._remove_control_characters()
 
     def _remove_control_characters(self) -> None:
         """Make the texts safe to print: they quote the names of layers and hosts."""
@@ -131,12 +128,6 @@ def by_severity(findings: Iterable[Finding]) -> tuple[Finding, ...]:
     return tuple(sorted(findings, key=lambda finding: SEVERITIES.index(finding.severity)))
 
 
-def in_message(findings: Sequence[Finding]) -> tuple[Finding, ...]:
-    """Return the findings of the closing message, in order. The text of a subclass replaces the others."""
-    custom = [finding for finding in findings if finding.code == CUSTOM]
-    return by_severity(custom or findings)
-
-
 def full_text(findings: Sequence[Finding]) -> str:
     """Return the summaries, details and actions as one paragraph.
 
@@ -146,7 +137,7 @@ def full_text(findings: Sequence[Finding]) -> str:
     """
     texts = [
         sentences(finding.summary, finding.details, inline_action(finding))
-        for finding in in_message(findings)
+        for finding in by_severity(findings)
     ]
     return sentences(*texts[:1], *map(capitalized, texts[1:]))
 

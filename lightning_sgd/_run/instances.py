@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 
@@ -11,10 +12,12 @@ class Instance(NamedTuple):
     Attributes:
         name: In messages and in ``findings.json``.
         suffix: Of its files and metrics: empty for the first instance, and ``_2`` for the second.
+        metric_keys: Those that a user's class has logged. The report knows those of our classes.
     """
 
     name: str
     suffix: str = ""
+    metric_keys: Sequence[str] = ()
 
 
 def numbered_key(key: str, suffix: str) -> str:

@@ -49,6 +49,7 @@ class Record:
         plugins: By name, the text of the ``start`` and ``end`` messages.
         findings: By name, most severe first.
         sections: By name, the ``suffix`` of the instance, and the ``note`` on its overhead and files.
+        metric_keys: By name, what the plug-ins have logged whose classes are the user's.
         figures: Files by key.
         trackers: The runs of trackers that have got this record.
         events: Joins and losses of replicas.
@@ -60,6 +61,7 @@ class Record:
     plugins: dict[str, dict[str, str]] = field(default_factory=dict)
     findings: dict[str, tuple[Finding, ...]] = field(default_factory=dict)
     sections: dict[str, dict[str, str]] = field(default_factory=dict)
+    metric_keys: dict[str, list[str]] = field(default_factory=dict)
     figures: dict[str, str] = field(default_factory=dict)
     trackers: list[str] = field(default_factory=list)
     events: list[Mapping[str, Any]] = field(default_factory=list)
@@ -92,6 +94,8 @@ class Record:
         self.plugins.setdefault(instance.name, {})
         self.findings[instance.name] = by_severity(findings)
         self.sections[instance.name] = {"suffix": instance.suffix, "note": note}
+        if instance.metric_keys:
+            self.metric_keys[instance.name] = list(instance.metric_keys)
 
     def repeats(self, folder: str, step: int) -> bool:
         """Return whether a folder has the record of a run with these plug-ins that has finished at a step."""
@@ -121,7 +125,7 @@ class Record:
         """Return the file."""
         content = asdict(self)
         content["run"]["status"] = content.pop("status").value
-        for optional in ("trackers", "events"):
+        for optional in ("trackers", "events", "metric_keys"):
             if not content[optional]:
                 del content[optional]
         # The URL of a folder may hold a password.

@@ -1,12 +1,12 @@
-"""The base of callbacks and strategies that have findings. It keeps several instances of one class apart."""
+"""Print and store the messages and findings of a plug-in, and keep several instances of one class apart."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict
 from fnmatch import fnmatchcase
 from itertools import takewhile
-from typing import Any, ClassVar, cast
+from typing import Any, TypeAlias
 
 from lightning.pytorch import Trainer
 from lightning.pytorch.utilities import rank_zero_info
@@ -20,6 +20,8 @@ from lightning_sgd._run.rank_findings import merged
 from lightning_sgd._run.record import Record
 from lightning_sgd._run.run import Run
 from lightning_sgd._run.worker_results import WorkerResults
+
+FindingsOf: TypeAlias = Callable[[Trainer], Sequence[Finding]]
 
 LOST = Finding(
     severity="warning",
@@ -80,88 +82,212 @@ def _send_back(trainer: Trainer, sent: WorkerResults, results: dict[str, Any]) -
 
 
 class Reporter:
-    """A plug-in with a start message and findings. Its constructor creates ``_result_store``."""
+    """The messages, findings and metric names of one plug-in, which holds it as ``_reporter``.
 
-    _result_store: ResultStore
-    _message_name: ClassVar[str] = ""
-    """The name in messages, if subclasses share it; otherwise that of the class."""
-    _own_keys: frozenset[str] | None = None
-    """The metrics that it logs in this run; ``None`` while they may be any of ``metric_keys``."""
-    _is_running = False
-    """Whether it has printed its start message, and not yet its closing one."""
-    _early_warnings: Sequence[Finding] = ()
-    """Those that were stored when they were found. The closing findings replace them."""
-    _continued_findings: Sequence[Finding] | None = None
-    """Those of the trainer's last ``fit``, if this one continues it. They stay if no step is left."""
+    It keeps no reference to the plug-in, so that one with a copy of the weights is freed without delay.
+
+    Attributes:
+        store: The findings, and the state that returns from a forked or spawned rank.
+        is_running: Whether the start message is printed, and the closing one is not.
+        early_warnings: Those that were stored when they were found. The closing findings replace them.
+        own_keys: The metrics that the plug-in logs in this run; ``None`` while they may be any of its ``metric_keys``.
+    """
+
+    def __init__(self, plugin: object) -> None:
+        self.store = ResultStore()
+        self.is_running = False
+        self.early_warnings: Sequence[Finding] = ()
+        self.own_keys: frozenset[str] | None = None
+        self._class_name = type(plugin).__name__
+        self._key_patterns = frozenset[str](getattr(plugin, "metric_keys", ()))
+        self._is_known_to_report = type(plugin).__module__.startswith("lightning_sgd.")
+        # Those of the trainer's last `fit`, if this one continues it. They stay if no step is left.
+        self._continued_findings: Sequence[Finding] | None = None
+
+    def begin_fit(self, trainer: Trainer) -> None:
+        """Forget the last run."""
+        Run.of(trainer)  # watches the fit from here on
+        is_continued = trainer.global_step > 0 and trainer.ckpt_path is None
+        self._continued_findings = self.store.read() if is_continued else None
+        self.store.clear(trainer)
+        self.own_keys = None
+        self.is_running = False
+        self.early_warnings = ()
+
+    def announce_start(
+        self, trainer: Trainer, message: MessageLike, *, advice: Sequence[Finding] = ()
+    ) -> None:
+        """Print and store the start message. Its advice stays a finding, unless one with the same code follows."""
+        self.is_running = True
+        warnings = self.early_warnings
+        self.store.write(trainer, [*advice, *warnings])
+        instance = self.instance(trainer)
+        Run.of(trainer).announce_start(instance, message, advice=advice, warnings=warnings)
+
+    def report(
+        self,
+        trainer: Trainer,
+        findings: Sequence[Finding],
+        *,
+        overhead: str = "",
+        files: str = "",
+        closes: bool = True,
+    ) -> None:
+        """Print and store findings as the closing message.
+
+        Args:
+            closes: Whether no findings follow. Otherwise these last beside the later ones.
+        """
+        earlier = self._lasting_findings() if closes else self.store.read()
+        advice = _with_other_codes(earlier, findings)
+        self.is_running = not closes
+        self.store.write(trainer, [*findings, *advice])
+        Run.of(trainer).announce_end(
+            self.instance(trainer), findings, advice=advice, overhead=overhead, files=files
+        )
+
+    # Findings that cannot wait for the end.
+
+    def warn_now(self, trainer: Trainer, finding: Finding) -> None:
+        """Store a warning and issue it on rank 0, unless this run has had one with its code."""
+        if trainer.is_global_zero and not self.has_warned_of(finding.code):
+            self.store_warnings(trainer, [*self.early_warnings, finding])
+            warn_at_user_line(f"{self._class_name} found that {full_text([finding])}")
+
+    def report_now(self, trainer: Trainer, finding: Finding) -> None:
+        """Store a finding of any severity, and show it on rank 0."""
+        if finding.severity == "warning":
+            self.warn_now(trainer, finding)
+        elif trainer.is_global_zero:
+            self.store_warnings(trainer, [*self.early_warnings, finding])
+            rank_zero_info(f"{self._class_name}: {finding.summary}")
+
+    def has_warned_of(self, code: str) -> bool:
+        """Return whether this run has had an early warning with this code; known on rank 0."""
+        return any(each.code == code for each in self.early_warnings)
+
+    def store_warnings(self, trainer: Trainer, warnings: Sequence[Finding]) -> None:
+        """Store all warnings so far on rank 0, for a job that is killed. New wording alone is not written."""
+        known = [(each.code, each.values) for each in self.early_warnings]
+        if not trainer.is_global_zero or all((x.code, x.values) in known for x in warnings):
+            return
+        findings = [*self._lasting_findings(), *warnings]
+        self.early_warnings = tuple(warnings)
+        self.store.write(trainer, findings)
+        Run.of(trainer).record_warnings(self.instance(trainer), findings)
+
+    def _lasting_findings(self) -> list[Finding]:
+        return [each for each in self.store.read() if each not in self.early_warnings]
+
+    # Runs that do not reach `on_train_end`. The functions are the hooks of :class:`HasFindings`.
+
+    def report_failure(self, trainer: Trainer, so_far: FindingsOf, of_rank: FindingsOf) -> None:
+        """Report what was measured before an exception, unless the closing message has done so."""
+        if not self.is_running:
+            return
+        run = Run.of(trainer)
+        name = self.instance(trainer).name
+        with run.reporting(f"{name} has no closing findings"):
+            if trainer.is_global_zero:
+                own = [*so_far(trainer), *of_rank(trainer)]
+                findings = merged(own + run.findings_of_other_ranks(name))
+                if findings := [each for each in findings if _is_worth_telling(trainer, each)]:
+                    self.report(trainer, findings)
+            elif findings := list(of_rank(trainer)):
+                self.store.write(trainer, findings)
+                run.announce_for_rank(name, findings)
+
+    def report_without_steps(
+        self, trainer: Trainer, from_checkpoint: Callable[[Trainer], None]
+    ) -> None:
+        """Report on a run that had finished before this ``fit``."""
+        with Run.of(trainer).reporting(f"{self.instance(trainer).name} has no closing findings"):
+            if self._continued_findings is None:  # on all ranks or on none
+                from_checkpoint(trainer)
+            elif self._continued_findings:
+                self.report(trainer, self._continued_findings)
+
+    def report_restored(self, trainer: Trainer, restored: Sequence[Finding]) -> None:
+        """Report on rank 0 what a checkpoint shows, with the warnings that it has saved."""
+        saved = Run.of(trainer).saved_warnings(self.instance(trainer).name)
+        if findings := [*restored, *_with_other_codes(saved, restored)]:
+            self.report(trainer, findings)
+
+    def add_to_record(self, trainer: Trainer, record: Record, so_far: FindingsOf) -> None:
+        """Enter what the closing message would say now, on rank 0."""
+        instance = self.instance(trainer)
+        with Run.of(trainer).reporting(f"{instance.name} has no findings for the trackers"):
+            findings = so_far(trainer)
+            advice = _with_other_codes(self._lasting_findings(), findings)
+            record.set_findings(instance, [*findings, *advice])
+
+    # Several instances.
+
+    def instance(self, trainer: Trainer) -> Instance:
+        """Return the names under which the results are stored."""
+        earlier = self._earlier_reporters(trainer)
+        suffix = f"_{len(earlier) + 1}" if earlier else ""
+        is_name_taken = any(each._class_name == self._class_name for each in earlier)
+        name = self._class_name + suffix if is_name_taken else self._class_name
+        if self._is_known_to_report:
+            return Instance(name, suffix)
+        keys = sorted(numbered_key(key, suffix) for key in self.own_keys or ())
+        return Instance(name, suffix, keys)
+
+    def under_own_keys(
+        self, trainer: Trainer, values: Mapping[str, float], *, is_complete: bool = True
+    ) -> Mapping[str, float]:
+        """Return metrics under the keys of this instance; ``is_complete`` unless later steps will add keys.
+
+        A later instance numbers its keys. It also keeps each plain key that no earlier one logs, such as that of
+        another layer.
+        """
+        if values and is_complete:
+            self.own_keys = frozenset(values).union(self.own_keys or ())
+        earlier = self._earlier_reporters(trainer)
+        if not earlier:
+            return values
+        suffix = self.instance(trainer).suffix
+        renamed = {numbered_key(key, suffix): value for key, value in values.items()}
+        for key, value in values.items():
+            if not any(each._may_log(key) for each in earlier):
+                renamed[key] = value
+            elif all(each.own_keys is None for each in earlier):
+                keep_metrics(trainer, {key: value})  # EarlyStopping fails without a value
+        return renamed
+
+    def _may_log(self, key: str) -> bool:
+        if self.own_keys is None:
+            return any(fnmatchcase(key, pattern) for pattern in self._key_patterns)
+        return key in self.own_keys
+
+    def _earlier_reporters(self, trainer: Trainer) -> list[Reporter]:
+        """Return those of the callbacks before this one that have its name or its metrics."""
+        callbacks: list[object] = trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
+        reporters = [getattr(each, "_reporter", None) for each in callbacks]
+        earlier = list(takewhile(lambda each: each is not self, reporters))
+        if len(earlier) == len(reporters):  # a strategy
+            return []
+        return [
+            each
+            for each in earlier
+            if isinstance(each, Reporter)
+            and (each._class_name == self._class_name or self._key_patterns & each._key_patterns)
+        ]
+
+
+class HasFindings:
+    """The base of strategies and training callbacks with findings, whose constructor creates ``_reporter``.
+
+    It has the defaults of the hooks that a :class:`Run` calls. ``Monitor`` implements them by itself.
+    """
+
+    _reporter: Reporter
 
     @property
     def findings(self) -> tuple[Finding, ...]:
         """What the last ``fit`` has found, most severe first."""
-        if "findings" in vars(self):
-            return cast("tuple[Finding, ...]", vars(self)["findings"])
-        return self._result_store.read()
-
-    @findings.setter
-    def findings(self, value: Any) -> None:
-        # A subclass that was written for an earlier release may have an attribute of this name.
-        vars(self)["findings"] = value
-
-    def _clear_findings(self, trainer: Trainer) -> None:
-        """Forget the last run, when a ``fit`` begins."""
-        Run.of(trainer)  # watches the fit from here on
-        is_continued = trainer.global_step > 0 and trainer.ckpt_path is None
-        self._continued_findings = self._result_store.read() if is_continued else None
-        self._result_store.clear(trainer)
-        self._own_keys = None
-        self._is_running = False
-        self._early_warnings = ()
-
-    def _announce_start(
-        self,
-        trainer: Trainer,
-        message: MessageLike,
-        *,
-        advice: Sequence[Finding] = (),
-        is_custom: bool = False,
-    ) -> None:
-        """Print and store the start message. Its advice stays a finding, unless one with the same code follows."""
-        self._is_running = True
-        warnings = self._early_warnings
-        self._result_store.write(trainer, [*advice, *warnings])
-        instance = self._instance(trainer)
-        Run.of(trainer).announce_start(
-            instance, message, advice=advice, warnings=warnings, is_custom=is_custom
-        )
-
-    def _warn_now(self, trainer: Trainer, finding: Finding) -> None:
-        """Store a warning and issue it on rank 0, unless this run has had one with its code."""
-        if trainer.is_global_zero and not self._has_warned_of(finding.code):
-            self._store_warnings(trainer, [*self._early_warnings, finding])
-            warn_at_user_line(f"{self._class_name} found that {full_text([finding])}")
-
-    def _report_now(self, trainer: Trainer, finding: Finding) -> None:
-        """Store a finding of any severity, and show it on rank 0."""
-        if finding.severity == "warning":
-            self._warn_now(trainer, finding)
-        elif trainer.is_global_zero:
-            self._store_warnings(trainer, [*self._early_warnings, finding])
-            rank_zero_info(f"{self._class_name}: {finding.summary}")
-
-    def _has_warned_of(self, code: str) -> bool:
-        return any(each.code == code for each in self._early_warnings)
-
-    def _store_warnings(self, trainer: Trainer, warnings: Sequence[Finding]) -> None:
-        """Store all warnings so far on rank 0, for a job that is killed. New wording alone is not written."""
-        known = [(each.code, each.values) for each in self._early_warnings]
-        if not trainer.is_global_zero or all((x.code, x.values) in known for x in warnings):
-            return
-        findings = [*self._lasting_findings(), *warnings]
-        self._early_warnings = tuple(warnings)
-        self._result_store.write(trainer, findings)
-        Run.of(trainer).record_warnings(self._instance(trainer), findings)
-
-    def _lasting_findings(self) -> list[Finding]:
-        return [each for each in self._result_store.read() if each not in self._early_warnings]
+        return self._reporter.store.read()
 
     def _findings_so_far(self, trainer: Trainer) -> list[Finding]:  # noqa: ARG002  # for subclasses
         """Return on rank 0 what was measured before an exception, without a collective or a pass."""
@@ -171,124 +297,14 @@ class Reporter:
         """Return on each rank what only it had seen before an exception; see ``Run.share_folder``."""
         return []
 
-    def _report_failure(self, trainer: Trainer) -> None:
-        """Report what was measured before an exception, unless the closing message has done so."""
-        if not self._is_running:
-            return
-        run = Run.of(trainer)
-        name = self._instance(trainer).name
-        with run.reporting(f"{name} has no closing findings"):
-            if trainer.is_global_zero:
-                findings = self._findings_so_far(trainer) + self._findings_of_rank(trainer)
-                findings = merged(findings + run.findings_of_other_ranks(name))
-                if findings := [each for each in findings if _is_worth_telling(trainer, each)]:
-                    report_findings(trainer, self, findings)
-            elif findings := self._findings_of_rank(trainer):
-                self._result_store.write(trainer, findings)
-                run.announce_for_rank(name, findings)
-
-    def _report_without_steps(self, trainer: Trainer) -> None:
-        """Report on a run that had finished before this ``fit``."""
-        with Run.of(trainer).reporting(f"{self._instance(trainer).name} has no closing findings"):
-            if self._continued_findings is None:  # on all ranks or on none
-                self._report_from_checkpoint(trainer)
-            elif self._continued_findings:
-                report_findings(trainer, self, self._continued_findings)
-
     def _report_from_checkpoint(self, trainer: Trainer) -> None:
         """Give the closing message of the run that has saved the checkpoint; called on all ranks."""
         if trainer.is_global_zero:
-            restored = self._restored_findings(trainer)
-            saved = Run.of(trainer).saved_warnings(self._instance(trainer).name)
-            if findings := [*restored, *_with_other_codes(saved, restored)]:
-                report_findings(trainer, self, findings)
+            self._reporter.report_restored(trainer, self._restored_findings(trainer))
 
     def _restored_findings(self, trainer: Trainer) -> list[Finding]:
         """Return on rank 0 what the restored state shows, although ``on_train_start`` has not been called."""
         return self._findings_so_far(trainer)
-
-    def _add_findings_so_far(self, trainer: Trainer, record: Record) -> None:
-        """Enter what the closing message would say now, on rank 0."""
-        instance = self._instance(trainer)
-        with Run.of(trainer).reporting(f"{instance.name} has no findings for the trackers"):
-            findings = self._findings_so_far(trainer)
-            advice = _with_other_codes(self._lasting_findings(), findings)
-            record.set_findings(instance, [*findings, *advice])
-
-    def _instance(self, trainer: Trainer) -> Instance:
-        """Return the names under which its results are stored."""
-        earlier = self._earlier_instances(trainer)
-        suffix = f"_{len(earlier) + 1}" if earlier else ""
-        is_name_taken = any(each._class_name == self._class_name for each in earlier)
-        name = self._class_name + suffix if is_name_taken else self._class_name
-        return Instance(name, suffix)
-
-    def _under_own_keys(
-        self, trainer: Trainer, values: Mapping[str, float], *, is_complete: bool = True
-    ) -> Mapping[str, float]:
-        """Return metrics under the keys of this instance; ``is_complete`` unless later steps will add keys.
-
-        A later instance numbers its keys. It also keeps each plain key that no earlier one logs, such as that of
-        another layer.
-        """
-        if values and is_complete:
-            self._own_keys = frozenset(values).union(self._own_keys or ())
-        earlier = self._earlier_instances(trainer)
-        if not earlier:
-            return values
-        suffix = self._instance(trainer).suffix
-        renamed = {numbered_key(key, suffix): value for key, value in values.items()}
-        for key, value in values.items():
-            if not any(each._may_log(key) for each in earlier):
-                renamed[key] = value
-            elif all(each._own_keys is None for each in earlier):
-                keep_metrics(trainer, {key: value})  # EarlyStopping fails without a value
-        return renamed
-
-    def _may_log(self, key: str) -> bool:
-        if self._own_keys is None:
-            return any(fnmatchcase(key, pattern) for pattern in _metric_keys(self))
-        return key in self._own_keys
-
-    @property
-    def _class_name(self) -> str:
-        return self._message_name or type(self).__name__
-
-    def _earlier_instances(self, trainer: Trainer) -> list[Reporter]:
-        """Return the callbacks before this one that have its name or its metrics."""
-        callbacks: list[object] = trainer.callbacks  # type: ignore[attr-defined]  # set by a connector
-        earlier = list(takewhile(lambda each: each is not self, callbacks))
-        if len(earlier) == len(callbacks):  # a strategy
-            return []
-        keys = _metric_keys(self)
-        return [
-            each
-            for each in earlier
-            if isinstance(each, Reporter)
-            and (each._class_name == self._class_name or keys & _metric_keys(each))
-        ]
-
-
-def report_findings(
-    trainer: Trainer,
-    plugin: Reporter,
-    findings: Sequence[Finding],
-    *,
-    overhead: str = "",
-    files: str = "",
-    closes: bool = True,
-) -> None:
-    """Give a plug-in its findings, and print and store them as its closing message.
-
-    Args:
-        closes: Whether no findings follow. Otherwise these last beside the later ones.
-    """
-    earlier = plugin._lasting_findings() if closes else plugin._result_store.read()
-    advice = _with_other_codes(earlier, findings)
-    plugin._is_running = not closes
-    plugin._result_store.write(trainer, [*findings, *advice])
-    instance = plugin._instance(trainer)
-    Run.of(trainer).announce_end(instance, findings, advice=advice, overhead=overhead, files=files)
 
 
 def _with_other_codes(earlier: Sequence[Finding], later: Sequence[Finding]) -> list[Finding]:
@@ -300,17 +316,3 @@ def _is_worth_telling(trainer: Trainer, finding: Finding) -> bool:
     """Keep the lines above a traceback free of plug-ins that have nothing to say."""
     has_result = trainer.global_step > 0 and finding.code != "not_measured"
     return has_result or finding.severity == "warning"
-
-
-def has_override(plugin: object, *names: str) -> bool:
-    """Return whether the user has replaced one of these methods, in a subclass or on the instance."""
-    for name in names:
-        # Not `__module__`, which `functools.wraps` copies.
-        namespace = getattr(getattr(plugin, name), "__globals__", {})
-        if not namespace.get("__name__", "").startswith("lightning_sgd."):
-            return True
-    return False
-
-
-def _metric_keys(plugin: Reporter) -> set[str]:
-    return set(getattr(plugin, "metric_keys", ()))

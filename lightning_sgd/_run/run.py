@@ -41,6 +41,7 @@ from lightning_sgd._tensors.distributed import gather_texts
 if TYPE_CHECKING:
     from lightning_sgd._run.instances import Instance
     from lightning_sgd._run.observer import StepObserver
+    from lightning_sgd._run.reporter import Reporter
 
 # By `id` of the trainer. Only its patches keep a run alive.
 _RUNS: WeakValueDictionary[int, Run] = WeakValueDictionary()
@@ -48,15 +49,15 @@ _RUNS: WeakValueDictionary[int, Run] = WeakValueDictionary()
 
 @runtime_checkable
 class _Plugin(Protocol):
-    """What a run asks of a ``Reporter``."""
+    """What a run asks of a plug-in with findings; ``HasFindings`` describes the hooks."""
 
-    _is_running: bool
+    _reporter: Reporter
 
-    def _add_findings_so_far(self, trainer: Trainer, record: Record) -> None: ...
+    def _findings_so_far(self, trainer: Trainer) -> list[Finding]: ...
 
-    def _report_failure(self, trainer: Trainer) -> None: ...
+    def _findings_of_rank(self, trainer: Trainer) -> list[Finding]: ...
 
-    def _report_without_steps(self, trainer: Trainer) -> None: ...
+    def _report_from_checkpoint(self, trainer: Trainer) -> None: ...
 
 
 class Run:
@@ -126,7 +127,6 @@ class Run:
         lines: Sequence[str] = (),
         advice: Sequence[Finding] = (),
         warnings: Sequence[Finding] = (),
-        is_custom: bool = False,
     ) -> None:
         """Print the essentials of a start message, and store all of it.
 
@@ -134,10 +134,9 @@ class Run:
             lines: Continue the message, and are printed whole.
             warnings: Those of the first measurement. They are not printed again.
         """
-        if not is_custom:
-            message = Message.of(message).printable()
+        message = Message.of(message).printable()
         lines = [printable(line) for line in lines]
-        printed = [start_line(instance.name, message, is_custom=is_custom)]
+        printed = [start_line(instance.name, message)]
         printed += [f"  {line}" for line in lines]
         for finding in advice:
             printed += advice_lines(finding)
@@ -293,12 +292,11 @@ class Run:
         is_last_hook = self._watcher.is_in("on_train_end")
         if self.has_failed:
             self._report_failure()
-        elif is_last_hook and not any(each._is_running for each in callbacks):
+        elif is_last_hook and not any(each._reporter.is_running for each in callbacks):
             record = deepcopy(self._record)
-            if isinstance(
-                trainer.strategy, _Plugin
-            ):  # its closing message follows the module's hook
-                trainer.strategy._add_findings_so_far(trainer, record)
+            strategy = trainer.strategy
+            if isinstance(strategy, _Plugin):  # its closing message follows the module's hook
+                strategy._reporter.add_to_record(trainer, record, strategy._findings_so_far)
             record.end(trainer.global_step)
             self.uploads.send_record_to(tracker, record)
         else:
@@ -357,7 +355,7 @@ class Run:
         """Make the findings of a finished run again, as Lightning calls no hook of training when it resumes one."""
         self.has_no_steps = True
         for plugin in self._plugins():
-            plugin._report_without_steps(self._trainer)
+            plugin._reporter.report_without_steps(self._trainer, plugin._report_from_checkpoint)
         step = self._trainer.global_step
         folders = self._record_folders()
         if not (folders and all(self._record.repeats(folder, step) for folder in folders)):
@@ -370,7 +368,9 @@ class Run:
             if deadline.wait_for(self._trainer.strategy.root_device):
                 for plugin in self._plugins():
                     with suppress(Exception):  # as in `fail`
-                        plugin._report_failure(self._trainer)
+                        plugin._reporter.report_failure(
+                            self._trainer, plugin._findings_so_far, plugin._findings_of_rank
+                        )
             if deadline.was_missed:
                 print_on_any_rank(deadline.describe())
             with suppress(Exception):

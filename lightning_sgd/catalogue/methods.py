@@ -735,5 +735,6 @@ GROUPS: tuple[Group, ...] = (
     Group(title="Parameter groups", symbols=("param_groups",)),
     Group(title="Warm-up", symbols=("WarmupCosineLR",)),
     Group(title="Findings", symbols=("Finding",)),
+    Group(title="Writing a monitor", symbols=("Monitor",)),
     Group(title="Warnings", symbols=("NoEffectWarning", "OutsideIntendedUseWarning")),
 )

@@ -60,6 +60,7 @@ class Findings:
         events: Joins and losses of replicas, oldest first.
         findings: By name, as in ``plugins``. Runs of 0.6.0 and earlier have none.
         sections: By name, the ``suffix`` of the instance, and the ``note`` on its overhead and files.
+        metric_keys: By name, what the plug-ins have logged whose classes are the user's.
     """
 
     versions: Mapping[str, str] = field(default_factory=dict)
@@ -69,6 +70,7 @@ class Findings:
     events: Sequence[Event] = ()
     findings: Mapping[str, Sequence[Finding]] = field(default_factory=dict)
     sections: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    metric_keys: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
     def describe_unfinished(self) -> str:
         """Say how the run has ended, unless it has finished or that is unknown."""
@@ -134,6 +136,7 @@ def _read_file(file: Path) -> Findings:
         events=_events(_get(found, "events")),
         findings={printable(k): _findings(v) for k, v in _items(_get(found, "findings"))},
         sections={printable(k): _texts(v) for k, v in _items(_get(found, "sections"))},
+        metric_keys={printable(k): _keys(v) for k, v in _items(_get(found, "metric_keys"))},
     )
 
 
@@ -150,7 +153,8 @@ def add_finding(folder: Path, name: str, sentence: str, figures: Mapping[str, st
     plugins = {**known.plugins, name: {"end": sentence}}
     others = {key: file for key, file in known.figures.items() if not key.startswith(f"{name}/")}
     findings = replace(known, plugins=plugins, figures={**others, **figures})
-    content = {key: value for key, value in asdict(findings).items() if value or key != "events"}
+    optional = "events", "metric_keys"
+    content = {key: x for key, x in asdict(findings).items() if x or key not in optional}
     text = json.dumps(content, indent=1, ensure_ascii=False) + "\n"
     write_file(folder / FINDINGS, text.encode())
     return findings
@@ -187,6 +191,12 @@ def _scalar(value: Any) -> str | float | None:
     if isinstance(value, str):
         return printable(value)
     return value if isinstance(value, (int, float)) else None
+
+
+def _keys(entries: Any) -> list[str]:
+    if not isinstance(entries, list):
+        return []
+    return [printable(entry) for entry in entries if isinstance(entry, str)]
 
 
 def _events(entries: Any) -> tuple[Event, ...]:

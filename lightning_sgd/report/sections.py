@@ -95,11 +95,12 @@ def sections(metrics: Mapping[str, Series], findings: Findings) -> list[Section]
             patterns = [
                 numbered_key(key, suffix) for key in facts_of(plugin.class_path).metric_keys
             ]
+        listed = set(findings.metric_keys.get(name, ()))
         section = Section(
             name,
             capitalized(said.get(name, {}).get("start", "")),
             capitalized(said.get(name, {}).get("end", "")),
-            {key: series for key, series in metrics.items() if _belongs(key, patterns)},
+            {key: x for key, x in metrics.items() if key in listed or _belongs(key, patterns)},
             {key: file for key, file in figures.items() if _family(key) in _families(patterns)},
             suffix,
         )

@@ -256,7 +256,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         assert self.averaged_model is not None
         return self.averaged_model.average(replica, measure=measure)
 
-    def describe_alone(self) -> str:
+    def describe_alone(self) -> MessageLike:
         """Say nothing: the mean of one model is that model."""
         return ""
 
@@ -473,7 +473,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         name = type(self).__name__
         step = self._phases
         # The start message says why the automatic setting leaves out one of the first optimizers.
-        is_announced = "lr_compensation" in self._automatic and not self._is_running
+        is_announced = "lr_compensation" in self._automatic and not self._reporter.is_running
         warns = self.lr_compensation and not is_announced
         self._scaled_steps[replica] = ScaledStep(replica.optimizer, warns=warns)
         if self._overwrites_weights and self.is_global_zero:
@@ -674,7 +674,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             has_outer=self.make_outer is not None,
             make_peers=make_peers,
             can_drift=self._can_drift,
-            announce=partial(self._report_now, self._trainer),
+            announce=partial(self._reporter.report_now, self._trainer),
         )
 
     def _can_drift(self, replica: OptimizerParameters) -> bool:

@@ -13,6 +13,7 @@ from typing import Any, ClassVar
 from torch import Tensor
 from torch.optim import Optimizer
 
+from lightning_sgd._run._message import MessageLike
 from lightning_sgd.functional.distributed.traffic import Traffic
 from lightning_sgd.strategies._checkpoints.kept_exchanges import KeptExchanges
 from lightning_sgd.strategies._comm.collectives import Collectives
@@ -47,10 +48,10 @@ class Method(ABC):
         """Check an optimizer before its first step: after :meth:`begin`, or when it has replaced another."""
 
     @abstractmethod
-    def describe(self) -> str:
+    def describe(self) -> MessageLike:
         """Describe what is exchanged and when, to continue "2 ranks, 5.2 kB of parameters each, …"."""
 
-    def describe_alone(self) -> str:
+    def describe_alone(self) -> MessageLike:
         """Describe what still happens on one rank; empty if nothing does."""
         return self.describe()
 

@@ -31,7 +31,7 @@ from lightning_sgd._run.checks import check_data_loader, check_folders
 from lightning_sgd._run.finding import Finding
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.protocols import StepGroup
-from lightning_sgd._run.reporter import Reporter, ResultStore, has_override, report_findings
+from lightning_sgd._run.reporter import HasFindings, Reporter
 from lightning_sgd.functional.distributed.traffic import Traffic
 from lightning_sgd.strategies._checkpoints.contents import Layout
 from lightning_sgd.strategies._checkpoints.placement import sharded_for
@@ -73,7 +73,7 @@ StartMethod: TypeAlias = Literal["popen", "spawn", "fork", "forkserver"]
 InitialWeights: TypeAlias = Literal["broadcast", "verify"]
 
 
-class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
+class UnwrappedStrategy(HasFindings, TrainerDDPStrategy, Family):
     """Runs a :class:`Method` on the unwrapped module. The public strategies document the arguments."""
 
     sends_messages: ClassVar[bool] = False
@@ -124,7 +124,7 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         self._evaluation = Evaluation(self, self._layout)
         self._grace_period = GracePeriod()
         self._loaders = FailedLoaders()
-        self._result_store = ResultStore()
+        self._reporter = Reporter(self)
 
     @cached_property
     def _phases(self) -> Step:
@@ -202,7 +202,9 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         signals = self._grace_period.take_early_signals()
         if signals is None:
             signals = SignalNotes(self._trainer, is_shared=interval != 0)
-        return SharedStop(self._trainer, exchange, interval, rewind, self._loaders, signals)
+        return SharedStop(
+            self._trainer, exchange, interval, rewind, self._loaders, signals, self._reporter
+        )
 
     @contextmanager
     def tensor_init_context(self, empty_init: bool | None = None) -> Iterator[None]:
@@ -270,7 +272,7 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
             complete_wandb_at_exit(trainer)
             self._setup_evaluation(trainer)
             return
-        self._clear_findings(trainer)
+        self._reporter.begin_fit(trainer)
         self._refuse_unsupported()
         self._connect()
         super().setup(trainer)
@@ -375,11 +377,8 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         if self.traffic is not None:
             self.step_clock = self._traffic_log.start()
             step.join(Phase.END, self._traffic_log.after_step)
-        self._announce_start(
-            self._trainer,
-            self._introduction() + ".",
-            advice=self._opening_advice(),
-            is_custom=self._has_custom_start(),
+        self._reporter.announce_start(
+            self._trainer, self._introduction() + ".", advice=self._opening_advice()
         )
 
     def _repeat_initial_weights(self, *_: object) -> bool:
@@ -543,7 +542,7 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
             stop.finish()
             self.shared_stop = None
         self._traffic_log.record(self.num_replicas)
-        report_findings(self._trainer, self, self._make_findings())
+        self._reporter.report(self._trainer, self._make_findings())
         if stop is not None:
             stop.raise_postponed()
 
@@ -732,17 +731,8 @@ class UnwrappedStrategy(Reporter, TrainerDDPStrategy, Family):
         return self._module.trainer
 
     def _introduction(self) -> MessageLike:
-        how: MessageLike = self.describe() if self.num_replicas > 1 else self.describe_alone()
-        if how and not self._has_custom_start():
-            how = self._describe()
+        how = self.describe() if self.num_replicas > 1 else self.describe_alone()
         return self._traffic_log.introduction(how)
-
-    def _describe(self) -> MessageLike:
-        """Return :meth:`describe` with its details marked."""
-        return self.describe()
-
-    def _has_custom_start(self) -> bool:
-        return has_override(self, "describe", "describe_alone")
 
     def _opening_advice(self) -> list[Finding]:
         return []

@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 from lightning.pytorch import LightningModule
 from lightning.pytorch.utilities import rank_zero_warn
@@ -28,7 +28,7 @@ from lightning_sgd._lightning.signals import (
     sigterm_exception,
 )
 from lightning_sgd._run.finding import Finding
-from lightning_sgd._run.reporter import Reporter, report_findings
+from lightning_sgd._run.reporter import Reporter
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.failures import ExchangeError, is_failed_exchange
 from lightning_sgd.strategies._comm.groups import retire_groups
@@ -69,6 +69,7 @@ class SharedStop:
         rewind: Returns to the start of the running validation.
         loaders: Supply this rank with batches if the signal has made its data loader fail.
         signals: What this rank has received, which may include a SIGTERM from before the training.
+        reporter: That of the strategy.
     """
 
     def __init__(
@@ -79,12 +80,14 @@ class SharedStop:
         rewind: _Rewind,
         loaders: FailedLoaders,
         signals: SignalNotes,
+        reporter: Reporter,
     ) -> None:
         self.trainer = trainer
         self.exchange = exchange
         self.is_agreed = False
         self._was_requeued = False
         self._signals = signals
+        self._reporter = reporter
         self._notes = signals.notes
         self._rewind = rewind
         self._num_unstepped = 0  # batches since the last step
@@ -270,7 +273,7 @@ class SharedStop:
             text += f" {self._describe_loaders(resumes=True)}"
         values = {"step": trainer.global_step}
         finding = Finding(severity="info", code="stopped", summary=text, values=values)
-        report_findings(trainer, cast("Reporter", trainer.strategy), [finding], closes=False)
+        self._reporter.report(trainer, [finding], closes=False)
 
     # Data loaders that fail after a signal.
 

@@ -249,11 +249,8 @@ class ByzantineStrategy(GradientAggregationStrategy):
         """Whether gradients are combined in place of DDP's all-reduce."""
         return not self.is_alone
 
-    def describe(self) -> str:
+    def describe(self) -> MessageLike:
         """Describe the rule, and whose gradients it combines."""
-        return str(self._describe())
-
-    def _describe(self) -> MessageLike:
         how = ""
         if self.workers != "rank":
             how += ", one per micro-batch"
@@ -616,7 +613,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
 
     def _name_suspects(self, *, was_dropped: bool = True) -> None:
         warnings = [each for each in self.faults.findings() if each.severity == "warning"]
-        self._store_warnings(self._trainer, warnings)
+        self._reporter.store_warnings(self._trainer, warnings)
         self._drop_warnings.name_suspects(was_dropped=was_dropped)
         self._distrust_suspects()
 

@@ -359,7 +359,7 @@ class HogwildStrategy(EqualReplicasStrategy):
         is_origin = not board.nonfinite_steps.any()
         if is_origin:
             board.nonfinite_steps[self.global_rank] = replica.num_steps
-        self._store_warnings(self._trainer, self._find_corruption())
+        self._reporter.store_warnings(self._trainer, self._find_corruption())
         if not is_origin:
             return
         name = next((name for name, p in self._module.named_parameters() if p is broken), "?")

@@ -292,11 +292,8 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         """Whether validation uses the averaged model, rather than each rank's own."""
         return self.eval_model != "local"
 
-    def describe(self) -> str:
+    def describe(self) -> MessageLike:
         """Describe when models are pulled back, and how that changes the learning rate."""
-        return str(self._describe())
-
-    def _describe(self) -> MessageLike:
         begin = describe_warm_up(self.warmup_steps)
         interval = f"every {self.period} steps"
         when = interval + self._describe_exchange()
@@ -319,7 +316,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         factor = effective_step(self.pullback, self.anchor_momentum)
         return f"learning rate effectively scaled by {factor:.2f}"
 
-    def describe_alone(self) -> str:
+    def describe_alone(self) -> MessageLike:
         """Describe the outer optimizer, which also applies on a single rank."""
         return "" if self.make_outer is None else self.describe()
 

@@ -140,11 +140,8 @@ class ShardedStepStrategy(EqualReplicasStrategy):
         """Whether user code finds this rank's own gradients after the backward pass."""
         return self.replaces_all_reduce and self._backward_means is None
 
-    def describe(self) -> str:
+    def describe(self) -> MessageLike:
         """Describe how the optimizer step is sharded."""
-        return str(self._describe())
-
-    def _describe(self) -> MessageLike:
         how = "sharded" + detail(": every rank updates one slice and keeps its optimizer state")
         if not self._sliced:
             return how

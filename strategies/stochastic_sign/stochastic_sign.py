@@ -221,11 +221,8 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         self._logged_shares: dict[str, float] = {}
         self._zeroed = ZeroedEntries(None)
 
-    def describe(self) -> str:
+    def describe(self) -> MessageLike:
         """Describe how gradients are compressed and aggregated."""
-        return str(self._describe())
-
-    def _describe(self) -> MessageLike:
         unit = "micro-batch" if self._micro_batches_vote else "rank"
         how = "with error feedback" if self.error_feedback else "by majority"
         if self.feedback_rule == "vote":

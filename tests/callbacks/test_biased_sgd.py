@@ -21,6 +21,7 @@ from lightning_sgd import (
     biased_sgd_floor,
     fit_error_model,
 )
+from lightning_sgd._run.finding import full_text
 
 SGD = partial(torch.optim.SGD, lr=0.1)
 PROBLEM = BiasedSGDProblem(m=0.1, L=1.0, G2=0.1)
@@ -189,7 +190,7 @@ def test_lines_name_compressor_model_and_floor(tmp_path, caplog):
     slope = 0.001 / 0.99
     errors = math.sqrt(slope), math.sqrt(0.021 - slope)
     expected = "a relative error of {:.4g} and an absolute error of {:.4g} on".format(*errors)
-    assert expected in monitor.describe_end(run, module)
+    assert expected in full_text(monitor.compute_findings(run, module))
 
 
 def test_a_training_that_resumes_without_the_monitor_forgets_what_another_one_measured(tmp_path):
@@ -206,8 +207,8 @@ def test_a_training_that_resumes_without_the_monitor_forgets_what_another_one_me
 
 
 def test_it_looks_every_50_steps_by_default(tmp_path):
-    assert GradientErrorMonitor().unit == "step"
-    assert GradientErrorMonitor(every_n_epochs=2).unit == "epoch"
+    assert GradientErrorMonitor()._schedule.unit == "step"
+    assert GradientErrorMonitor(every_n_epochs=2)._schedule.unit == "epoch"
     monitor = GradientErrorMonitor(max_overhead=None)
     trainer(tmp_path, callbacks=[monitor], max_epochs=30).fit(Regression(SGD), batches())
     assert len(monitor.grad_sq) == 5  # at 50, 100, 150, 200 and the end

@@ -15,6 +15,7 @@ from support.strategy_training import FORK, NUM_BATCHES, Run, loader, sgd
 from support.training import Regression, trainer
 
 from lightning_sgd import ByzantineMonitor, ByzantineStrategy, NonFinite, SignFlip
+from lightning_sgd._run.finding import full_text
 
 HOST = socket.gethostname()
 
@@ -83,7 +84,7 @@ def fit(folder, of, callback, ranks=4):
         with warnings.catch_warnings(record=True) as caught:
             warnings.filterwarnings("always", ".*Check (its|the) data")
             quiet.fit(module, loader(ranks))
-        said = callback.describe_end(quiet, module)
+        said = full_text(callback.compute_findings(quiet, module))
         return said, [str(each.message) for each in caught], callback.findings
 
     return work

@@ -14,6 +14,7 @@ from support.training import Regression, TwoOptimizers, batches, loss_of, traine
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from lightning_sgd import CriticalBatchSizeMonitor, LocalSGDStrategy
+from lightning_sgd._run.finding import full_text
 from lightning_sgd.callbacks.critical_batch_size_monitor import (
     describe_noise_scale,
     judge_batch_size,
@@ -284,10 +285,10 @@ def test_the_rule_for_the_learning_rate_is_the_optimizers(tmp_path, kind, ending
     module.configure_optimizers = lambda: getattr(torch.optim, kind)(module.parameters(), lr=0.1)
     run = trainer(tmp_path, callbacks=[monitor], max_steps=4)
     run.fit(module, DataLoader(TensorDataset(data()), 8))
-    assert monitor.describe_findings().endswith(ending)
+    assert full_text(monitor._interpret_history()).endswith(ending)
     assert ("rule for Adam" in monitor.findings[0].details) == (kind == "AdamW")
     monitor.batch_of_step = None
-    assert monitor.describe_findings().startswith("the batch size is unknown")
+    assert full_text(monitor._interpret_history()).startswith("the batch size is unknown")
 
 
 def test_advice_without_ground():
@@ -330,9 +331,9 @@ def test_impossible_settings_are_refused(settings, argument):
 
 
 def test_it_looks_every_100_steps_by_default():
-    assert CriticalBatchSizeMonitor().schedule.every == 100
-    assert CriticalBatchSizeMonitor().schedule.max_overhead == 0.02
-    assert CriticalBatchSizeMonitor(every_n_epochs=2).unit == "epoch"
+    assert CriticalBatchSizeMonitor()._schedule.budget.every == 100
+    assert CriticalBatchSizeMonitor()._schedule.budget.max_overhead == 0.02
+    assert CriticalBatchSizeMonitor(every_n_epochs=2)._schedule.unit == "epoch"
 
 
 @pytest.mark.parametrize(

@@ -36,7 +36,7 @@ from lightning_sgd import (
     RankMonitor,
     TailIndexMonitor,
 )
-from lightning_sgd.callbacks._monitoring import step_monitor
+from lightning_sgd.callbacks._monitoring import gradient_monitor
 from lightning_sgd.callbacks._monitoring.recorders.recorder import Follower
 
 pytestmark = pytest.mark.filterwarnings(
@@ -146,7 +146,7 @@ class Result(NamedTuple):
 def run(tmp_path, monkeypatch):
     # A fixed number of measurements takes the place of the time budget, which depends on the machine.
     monkeypatch.setattr("time.perf_counter", stopped_clock)
-    monkeypatch.setattr(step_monitor, "NUM_POINTS", 15)
+    monkeypatch.setattr(gradient_monitor, "NUM_POINTS", 15)
     monkeypatch.setattr("matplotlib.figure.Figure.savefig", lambda *args, **kwargs: None)
 
     def fit(model, data, *kinds, size=32, shuffle=True, drop_last=False, **settings):
@@ -675,7 +675,7 @@ class Valley(LightningModule):
 @pytest.mark.parametrize("curvature", [0.3, 2.8, 3.2])
 def test_weights_that_oscillate_do_not_inflate_the_noise_scale(run, monkeypatch, curvature):
     """Training is stable up to a curvature of 3.8. Successive steps alone give 3 and 300 times the truth near it."""
-    monkeypatch.setattr(step_monitor, "NUM_POINTS", 60)  # the default; ‖G‖² varies much by step
+    monkeypatch.setattr(gradient_monitor, "NUM_POINTS", 60)  # the default; ‖G‖² varies much by step
     torch.manual_seed(0)
     data = TensorDataset(torch.randn(16 * 300, 100) + 0.25)
     result = run(Valley(curvature), data, CriticalBatchSizeMonitor, size=16, max_epochs=1)

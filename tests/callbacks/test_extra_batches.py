@@ -461,5 +461,5 @@ def test_compilation_does_not_put_the_next_look_off(tmp_path, monkeypatch):
 
     monitor = CriticalBatchSizeMonitor(4, every_n_steps=1, max_overhead=0.01, save_figure=False)
     trainer(tmp_path, callbacks=[monitor], max_epochs=1).fit(Compiled(torch.optim.SGD), batches())
-    assert monitor.schedule.first_calls == pytest.approx(60.0 - 1e-3)
-    assert monitor.schedule.full_cost == pytest.approx(4e-3)
+    assert monitor._schedule.budget.first_calls == pytest.approx(60.0 - 1e-3)
+    assert monitor._schedule.budget.full_cost == pytest.approx(4e-3)

@@ -261,9 +261,9 @@ def _names():
 
 def test_it_looks_every_500_steps_at_256_gradients_by_default():
     monitor = GaussianityMonitor()
-    assert (monitor.schedule.every, monitor.schedule.max_overhead) == (500, 0.02)
+    assert (monitor._schedule.budget.every, monitor._schedule.budget.max_overhead) == (500, 0.02)
     assert (monitor.collector.num_gradients, monitor.settings.num_directions) == (256, 256)
-    assert GaussianityMonitor(every_n_epochs=2).unit == "epoch"
+    assert GaussianityMonitor(every_n_epochs=2)._schedule.unit == "epoch"
 
 
 @pytest.mark.parametrize(

@@ -48,7 +48,7 @@ class Sampler(GradientMonitor):
 
     @property
     def state_key(self):
-        return f"Sampler every {self.schedule.every}"
+        return f"Sampler every {self._schedule.budget.every}"
 
     def on_train_batch_start(self, trainer, pl_module, batch, batch_idx):
         params = [param.detach().clone() for param in pl_module.parameters()]
@@ -59,11 +59,11 @@ class Sampler(GradientMonitor):
         self.samples.append(self.collector.sample(trainer, pl_module))
         return {"sampler/step": float(self.samples[-1].step)}
 
-    def describe_end(self, trainer, pl_module):
-        return f"{len(self.samples)} samples."
+    def _describe_sample(self, trainer, pl_module):
+        return self._recorder.describe(trainer)
 
-    def describe_findings(self):
-        raise NotImplementedError
+    def _interpret_history(self):
+        raise NotImplementedError  # it keeps none
 
     def on_fit_end(self, trainer, pl_module):
         if self.file is not None:

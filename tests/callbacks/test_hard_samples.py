@@ -49,6 +49,7 @@ from lightning_sgd import (
 )
 from lightning_sgd._lightning.position import restart_batches
 from lightning_sgd._lightning.signals import is_requeueing
+from lightning_sgd._run.finding import full_text
 from lightning_sgd.callbacks._monitoring.origins import origins_of
 from lightning_sgd.callbacks.hard_sample_monitor import outputs
 from lightning_sgd.callbacks.hard_sample_monitor.table import SampleTable
@@ -779,7 +780,7 @@ def test_random_binary_labels_are_assumed_without_a_warning(tmp_path, loss):
     monitor = HardSampleMonitor(save_figure=False)
     model = fit(tmp_path, shuffled, monitor, module=partial(Binary, of_pairs))
     assert monitor.scores.isfinite().all()
-    assert "meant to vary" in monitor.describe_end(model.trainer, model)
+    assert "meant to vary" in full_text(monitor.compute_findings(model.trainer, model))
 
 
 def test_the_labels_of_a_cross_entropy_go_before_binary_ones(tmp_path):

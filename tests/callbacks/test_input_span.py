@@ -20,6 +20,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from torch.utils.flop_counter import FlopCounterMode
 
 from lightning_sgd import InputSpanMonitor
+from lightning_sgd._run.finding import full_text
 from lightning_sgd.functional.spectra import input_span_plan
 
 SIZE, RANK, ROWS = 12, 5, 52
@@ -64,7 +65,7 @@ def fit(folder, module, x=None, **settings):
     with Lines(record):
         trainer(folder, callbacks=[monitor], **settings).fit(module, loader)
     said = [text for _, text in record.lines if text.startswith("InputSpanMonitor")]
-    series = {key: [value for _, value in pairs] for key, pairs in monitor._logged.items()}
+    series = {key: list(by_step.values()) for key, by_step in monitor.measurements.items()}
     return series, said
 
 
@@ -115,7 +116,7 @@ def test_a_single_look_is_not_compared_with_itself(tmp_path):
     running, module = trainer(tmp_path, callbacks=[monitor]), Net()
     running.fit(module, DataLoader(TensorDataset(inputs()), batch_size=8))
     del monitor.looks[1:]
-    last = monitor.describe_end(running, module)
+    last = full_text(monitor.compute_findings(running, module))
     assert re.search(r"orthogonal to them had the norm [\d.]+ at step 0, ", last), last
 
 

@@ -144,7 +144,7 @@ class Decaying(Regression):
 
 
 @pytest.mark.parametrize(
-    "target", ["rank_monitor.bound.uses_in_batch", "_monitoring.monitor.Monitor.results"]
+    "target", ["rank_monitor.bound.uses_in_batch", "_monitoring.monitor.Monitor._results"]
 )
 def test_a_hook_on_a_module_and_the_end_of_fit_are_guarded(target):
     monitor = lightning_sgd.RankMonitor(min_side=1, log_bound=True, save_figure=False)
@@ -156,9 +156,7 @@ def test_a_hook_on_a_module_and_the_end_of_fit_are_guarded(target):
 
 
 def test_a_checkpoint_is_written_without_a_state_that_fails(tmp_path):
-    bug = mock.patch(
-        "lightning_sgd.callbacks._monitoring.schedule.MeasurementSchedule.state_dict", chr
-    )
+    bug = mock.patch("lightning_sgd.callbacks._monitoring.budget.TimeBudget.state_dict", chr)
     with bug, pytest.warns(NoEffectWarning, match=STOPPED):
         weights(noise(), saver := ModelCheckpoint(tmp_path))
     assert list(torch.load(saver.best_model_path)["callbacks"]) == [saver.state_key]
@@ -208,7 +206,7 @@ def test_errors_of_a_subclass_raise_and_inherited_ones_do_not():
         def on_train_start(self, trainer, pl_module):
             super().on_train_start(trainer, pl_module)
 
-        def describe_end(self, trainer, pl_module):
+        def compute_findings(self, trainer, pl_module):
             raise AssertionError("mine")
 
     with pytest.raises(AssertionError, match="mine"):

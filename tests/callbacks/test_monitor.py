@@ -14,7 +14,7 @@ from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback
 from lightning.pytorch.loggers import CSVLogger
 from support.training import Regression, batches, trainer
 
-from lightning_sgd.callbacks._monitoring.monitor import Monitor
+from lightning_sgd import Finding, Monitor
 
 
 class Gambler(Monitor):
@@ -30,12 +30,6 @@ class Gambler(Monitor):
         if len(self.looks) == self.fails_at:
             raise RuntimeError("lost")
         return {"gambler/luck": 1.0}
-
-    def describe_start(self, trainer, pl_module):
-        return "luck"
-
-    def describe_end(self, trainer, pl_module):
-        return "luck"
 
 
 def states():
@@ -93,7 +87,7 @@ def test_early_stopping_finds_the_last_value_after_an_interruption(tmp_path):
     # The next look comes after the end of the epoch, at which EarlyStopping wants a value.
     def run(epochs, **settings):
         monitor, stop = Gambler(), EarlyStopping("gambler/luck", patience=9)
-        monitor.schedule.every = 8
+        monitor._schedule.budget.every = 8
         new = trainer(tmp_path, callbacks=[monitor, stop], max_epochs=epochs)
         new.fit(Regression(partial(torch.optim.SGD, lr=0.1)), batches(), **settings)
         return new, monitor
@@ -126,25 +120,26 @@ class Slow(Monitor):
     """A full look takes four eighths of a second, a cheap one an eighth."""
 
     def __init__(self, clock, max_overhead=1 / 8 / 0.8, has_cheap_measurement=True):
-        super().__init__(1, None, max_overhead, full_every=10)
+        super().__init__(every_n_steps=1, max_overhead=max_overhead)
+        self._schedule.budget.full_every = 10
         self.clock, self.looks, self.cheap_looks = clock, [], []
-        self.schedule.has_cheap_measurement = has_cheap_measurement
+        self._schedule.budget.has_cheap_measurement = has_cheap_measurement
 
     def measure(self, trainer, pl_module):
         self.clock.now += 4 / 8
         self.looks.append(trainer.global_step)
         return {"slow/all": 1.0, "slow/cheap": 1.0}
 
-    def measure_cheaply(self, trainer, pl_module):
+    def _measure_cheaply(self, trainer, pl_module):
         self.clock.now += 1 / 8
         self.cheap_looks.append(trainer.global_step)
         return {"slow/cheap": 1.0}
 
-    def describe_start(self, trainer, pl_module):
+    def _describe_start(self, trainer, pl_module):
         return "slow"
 
-    def describe_end(self, trainer, pl_module):
-        return "slow."
+    def compute_findings(self, trainer, pl_module):
+        return [Finding(severity="info", code="result", summary="slow.")]
 
 
 def fit(tmp_path, monitor, num_steps, ckpt_path=None, **settings):

@@ -30,7 +30,8 @@ from lightning_sgd import (
     ResumableDataLoader,
     TailIndexMonitor,
 )
-from lightning_sgd.callbacks._monitoring.schedule import MeasurementSchedule, Sizes
+from lightning_sgd._run.finding import full_text
+from lightning_sgd.callbacks._monitoring.budget import Sizes, TimeBudget
 
 tail_index = partial(TailIndexMonitor, source="extra", save_figure=False)
 noise_scale = partial(CriticalBatchSizeMonitor, source="extra", save_figure=False)
@@ -85,19 +86,19 @@ def test_noise_monitors_give_five_points_in_1000_steps_for_five_percent_together
     run = fit(tails, scale, max_steps=1000)
     assert tails.times == [0, 250, 500, 750, 1000]
     assert scale.times == [0, 300, 500, 800, 1000]
-    assert (tails.schedule.spent, scale.schedule.spent, Timed.now) == (32, 16, 1048)
+    assert (tails._schedule.budget.spent, scale._schedule.budget.spent, Timed.now) == (32, 16, 1048)
     # The second half of the run, weighted by 2 - 1, 2 - 1 and 8 - 1 gradients.
     trace, square = (
         np.dot(scale.values[key][2:], [1, 1, 7]) for key in ("noise_trace", "gradient_sq")
     )
     assert scale.noise_scale.value == pytest.approx(trace / square if square > 0 else np.inf)
-    assert "over steps 500 to 1000" in scale.describe_end(run, run.lightning_module)
+    assert "over steps 500 to 1000" in full_text(scale.compute_findings(run, run.lightning_module))
 
 
 def test_rank_monitor_gives_five_points_in_one_epoch_of_1000_steps(fit):
     class Slow(RankMonitor):
         def measure(self, *args):
-            Timed.now += 3 * self.size / self.schedule.sizes.full
+            Timed.now += 3 * self._schedule.size / self._schedule.budget.sizes.full
             return super().measure(*args)
 
     monitor = Slow(min_side=4, save_figure=False)
@@ -107,14 +108,14 @@ def test_rank_monitor_gives_five_points_in_one_epoch_of_1000_steps(fit):
 
 
 def test_warm_up_in_the_first_measurement_does_not_cost_a_point():
-    schedule = MeasurementSchedule(500, 0.02, sizes=Sizes(64, 4, 16, 4))
+    schedule = TimeBudget(500, 0.02, sizes=Sizes(64, 4, 16, 4))
     schedule.record("look", 0, cost=9.0, size=4)  # instead of 4
     assert schedule.choose(250, 250.0, progress=0.25) == ("look", 4)
 
 
 @given(every=st.integers(1, 50), share=st.floats(0.005, 0.5), unit=st.floats(0.02, 5.0))
 def test_only_the_first_and_the_final_measurement_exceed_the_budget(every, share, unit):
-    schedule, costs = MeasurementSchedule(every, share, sizes=Sizes(64, 4, 16, 4)), []
+    schedule, costs = TimeBudget(every, share, sizes=Sizes(64, 4, 16, 4)), []
     schedule.record("look", 0, 4 * unit, size=4)
     for step in range(1, 1001):
         is_due = schedule.is_due(step) or step == 1000
@@ -142,7 +143,7 @@ def test_the_final_model_is_measured_after_an_early_stop(fit, tmp_path, make, si
     name = "coordinate" if make is tail_index else "noise_trace"
     assert monitor.values[name][-1] == unlimited.values[name][-1]
     last = np.genfromtxt(tmp_path / "metrics.csv", delimiter=",", names=True, deletechars="")[-1]
-    assert (last["step"], last[f"{monitor.figure_stem}/{name}"]) == (
+    assert (last["step"], last[f"{monitor._figure_stem}/{name}"]) == (
         stop - 1,
         monitor.values[name][-1],
     )
@@ -222,6 +223,7 @@ def test_a_measurement_that_cannot_give_a_result_is_skipped(fit, monkeypatch, ca
 
 
 @pytest.mark.ranks
+@pytest.mark.full_matrix  # `test_own_monitor.py` checks the final measurement under Local SGD, too
 def test_local_sgd_is_measured_on_the_average_of_the_replicas(fit, tmp_path):
     def loss(module, batch):
         weights = parameters_to_vector(module.parameters()).detach()
@@ -238,7 +240,7 @@ def test_local_sgd_is_measured_on_the_average_of_the_replicas(fit, tmp_path):
     final = parameters_to_vector(module.parameters()).detach()
     assert_equal([seen["5-0"], seen["7-0"], seen["7-1"]], [seen["5-1"], final, final], "weights")
     assert torch.equal(final, parameters_to_vector(train().parameters()))
-    rank.fetch_results()
+    rank._fetch_results()
     norm = np.linalg.norm(module.net[0].weight.detach().numpy(), 2)
     stable_rank = float(module.net[0].weight.detach().square().sum()) / norm**2
     assert rank.state_dict()["last_values"]["rank/stable_rank"] == pytest.approx(

@@ -206,4 +206,4 @@ def test_costly_recording_skips_steps_to_fit_the_budget(make, monkeypatch):
     module = Slow(momentum=0.9)
     nn.init.constant_(module.net.weight, 0.1)
     trainer(monitor, steps=400).fit(module, stream(2))
-    assert 2 < monitor.recording_seconds < 0.02 * 400
+    assert 2 < monitor._hook_seconds < 0.02 * 400

@@ -17,6 +17,7 @@ from torch.profiler import ProfilerActivity, profile
 from torch.utils.data import DataLoader
 
 from lightning_sgd import CriticalBatchSizeMonitor, GaussianityMonitor, TailIndexMonitor
+from lightning_sgd._run.finding import full_text
 from lightning_sgd.callbacks._monitoring.module_state import module_state_kept
 from lightning_sgd.functional.noise.gradient_sample import GradientSample
 from lightning_sgd.functional.noise.gradient_tail_index import gradient_tail_index
@@ -132,7 +133,7 @@ def test_measurements_follow_the_trainable_layers(tmp_path, source, unfreezes):
     run = trainer(tmp_path, callbacks=callbacks, accumulate_grad_batches=2, limit_train_batches=6)
     run.fit(Regression(SGD), batches())
     assert ("net.0.weight" in monitor.state_dict()["looks"]) == unfreezes
-    assert "over steps 4 to " in monitor.describe_findings()
+    assert "over steps 4 to " in full_text(monitor._interpret_history())
 
 
 def test_the_noise_scale_does_not_depend_on_the_kind_of_mapping(tmp_path):
@@ -183,5 +184,5 @@ def test_sparse_cauchy_noise_is_recognized_and_flagged(tmp_path):
     run = trainer(tmp_path, callbacks=[tails, tests], max_steps=1)
     run.fit(CauchyEmbedding(), DataLoader(torch.arange(500), batch_size=16))
     assert tails.values["coordinate"] == pytest.approx([1, 1], abs=0.15)
-    assert "Gradients are sparse (94% zeros)" in tails.describe_findings()
-    assert "Gradients are sparse: 100% of the coordinates" in tests.describe_findings()
+    assert "Gradients are sparse (94% zeros)" in full_text(tails._interpret_history())
+    assert "Gradients are sparse: 100% of the coordinates" in full_text(tests._interpret_history())

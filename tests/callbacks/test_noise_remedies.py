@@ -21,6 +21,7 @@ from lightning_sgd import (
     GaussianityMonitor,
     TailIndexMonitor,
 )
+from lightning_sgd._run.finding import full_text
 
 each_monitor = pytest.mark.parametrize(
     "kind", [CriticalBatchSizeMonitor, TailIndexMonitor, GaussianityMonitor]
@@ -61,7 +62,7 @@ def test_a_plain_iterable_is_measured_at_the_defaults(kind):
 
 def test_kept_batches_are_differentiated_at_the_weights_before_them():
     batches, monitor = list(Batches(4)), CriticalBatchSizeMonitor(4, save_figure=False)
-    with mock.patch.object(monitor, "is_due", return_value=False):
+    with mock.patch.object(monitor, "_is_due", return_value=False):
         trainer(monitor, steps=4).fit(Regression(lr=0.5), iter(batches))
     initial = Regression()
     found = torch.cat(
@@ -183,7 +184,7 @@ def test_the_remedy_for_an_uncertain_tail_index_narrows_it():
         torch.manual_seed(0)
         monitor = TailIndexMonitor(save_figure=False, **settings)
         trainer(monitor, steps=steps).fit(Regression(), rows(batch_size=8, shuffle=True))
-        return monitor.more_gradients(), monitor.values["coordinate_error"][-1]
+        return monitor._more_gradients(), monitor.values["coordinate_error"][-1]
 
     (first, short), (second, full) = fit(16), fit(80)
     assert first == "train for longer"
@@ -210,7 +211,7 @@ def test_the_remedies_for_an_unbounded_noise_scale_bound_it(remedy, size, source
 
     wide = fit(4, "auto")
     assert wide.noise_scale.high == float("inf")
-    assert remedy in wide.describe_findings()
+    assert remedy in full_text(wide._interpret_history())
     assert fit(size, source).noise_scale.high < float("inf")
 
 

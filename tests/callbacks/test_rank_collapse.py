@@ -120,7 +120,7 @@ class SlowClock(Callback):
         monkeypatch.setattr(
             "lightning_sgd.callbacks._monitoring.monitor.time.perf_counter", lambda: self.now
         )
-        for name, seconds in (("measure", 1 / 2), ("measure_cheaply", 1 / 8)):
+        for name, seconds in (("measure", 1 / 2), ("_measure_cheaply", 1 / 8)):
             monkeypatch.setattr(RankMonitor, name, self.slow(getattr(RankMonitor, name), seconds))
 
     def slow(self, function, seconds):
@@ -206,8 +206,12 @@ def test_defaults_give_five_points_for_three_percent(tmp_path, monkeypatch, cost
 
 
 def test_measures_that_are_all_cheap_leave_no_cheap_look():
-    assert not watch(measures=["stable_rank", "spectral_norm"]).schedule.has_cheap_measurement
-    assert watch(measures=["stable_rank", "participation_ratio"]).schedule.has_cheap_measurement
+    assert not watch(
+        measures=["stable_rank", "spectral_norm"]
+    )._schedule.budget.has_cheap_measurement
+    assert watch(
+        measures=["stable_rank", "participation_ratio"]
+    )._schedule.budget.has_cheap_measurement
 
 
 def test_full_looks_cannot_be_every_zero():

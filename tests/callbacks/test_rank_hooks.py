@@ -493,7 +493,7 @@ def test_features_have_a_budget_of_their_own(tmp_path, monkeypatch):
     def train(**settings):
         monitor = watch(every_n_steps=5, max_overhead=0.01, **settings)
         monitor.measure = spend(0.09, monitor.measure)
-        monitor.measure_cheaply = spend(0.09, monitor.measure_cheaply)
+        monitor._measure_cheaply = spend(0.09, monitor._measure_cheaply)
         model = Validated(mlp, spend(1.0, lambda net, x: net(x)), validate=lambda net, x: net(x))
         limits = {"max_epochs": 50, "limit_val_batches": 1}
         fit(tmp_path, model, loader(), monitor, val=loader(), **limits)

@@ -129,8 +129,8 @@ def test_extra_passes_take_over_without_momentum():
     data = torch.utils.data.TensorDataset(torch.randn(256, WIDTH), torch.randn(256))
     module, run = Regression(), trainer(monitor := noise(), steps=4)
     run.fit(module, DataLoader(data, 2, shuffle=True))
-    assert "extra batches" in monitor.describe_start(run, module)
-    assert "no heavy-ball momentum" in monitor.describe_start(run, module)
+    assert "extra batches" in str(monitor._describe_start(run, module))
+    assert "no heavy-ball momentum" in str(monitor._describe_start(run, module))
     assert monitor.times[-1] == 4
 
 
@@ -393,7 +393,7 @@ def test_a_run_of_200_steps_gets_a_finding_at_the_defaults(caplog):
 
         def on_train_batch_start(self, *_):
             for monitor in monitors:
-                monitor._seconds_before += 10.0
+                monitor._schedule._seconds_before += 10.0
 
     monitors = CriticalBatchSizeMonitor(save_figure=False), TailIndexMonitor(save_figure=False)
     module = Regression(lr=0.001, momentum=0.9)
@@ -412,7 +412,7 @@ def test_the_startup_checks_name_the_interval_of_a_later_monitor(tmp_path, caplo
     module = TwoOptimizers(lambda params: torch.optim.SGD(params, lr=0.01))
     plain_trainer(tmp_path, callbacks=monitors, max_epochs=6).fit(module, batches())
     assert "CriticalBatchSizeMonitor every 4 of" in caplog.text
-    assert [each.more_gradients() for each in monitors] == [
+    assert [each._more_gradients() for each in monitors] == [
         "train for longer",
         "use a larger batch",
     ]

@@ -19,6 +19,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from torchmetrics import MeanMetric
 
 from lightning_sgd import TailIndexMonitor, sample_stable
+from lightning_sgd._run.finding import full_text
 from lightning_sgd.callbacks._monitoring.extra_batches import gradient_of
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector
 from lightning_sgd.callbacks._monitoring.module_state import module_state_kept
@@ -396,9 +397,9 @@ def test_lines_and_figure(tmp_path, caplog):
 
 
 def test_it_looks_every_500_steps_by_default():
-    assert TailIndexMonitor().schedule.every == 500
-    assert TailIndexMonitor().schedule.max_overhead == 0.02
-    assert TailIndexMonitor(every_n_epochs=2).unit == "epoch"
+    assert TailIndexMonitor()._schedule.budget.every == 500
+    assert TailIndexMonitor()._schedule.budget.max_overhead == 0.02
+    assert TailIndexMonitor(every_n_epochs=2)._schedule.unit == "epoch"
 
 
 @pytest.mark.parametrize(
@@ -453,7 +454,7 @@ def test_the_verdict_follows_the_printed_index(alpha, error, expected, severity,
     monitor = TailIndexMonitor()
     monitor.history.add(1, {"coordinate": alpha, "coordinate_error": error, "zero_fraction": 0.0})
     monitor.verdict = profile
-    assert expected in monitor.describe_findings()
+    assert expected in full_text(monitor._interpret_history())
     (finding,) = monitor._interpret_history()
     assert (finding.severity, finding.code) == (severity, code)
     assert finding.values == {"alpha": alpha, "standard_error": error, "step": 1}

@@ -21,7 +21,6 @@ from lightning.pytorch import Callback
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 
 from lightning_sgd._run.preflight import HEADING
-from lightning_sgd._run.reporter import Reporter
 from support import terminal
 from support.callback_training import (
     NUM_BATCHES,
@@ -262,7 +261,7 @@ def check_two_instances(subject, folder):
     pair = [subject.make(), subject.make(**subject.other_settings)]
     training = Training(folder, *pair).run()
     states = [callback.state_dict() for callback in pair]
-    if isinstance(pair[0], Reporter):
+    if hasattr(pair[0], "findings"):
         assert all(callback.findings for callback in pair)
         name = f"{type(pair[1]).__name__}_2: "
         assert any(text.startswith(name) for _, text in training.record.lines)

@@ -22,6 +22,7 @@ from lightning.pytorch import Callback, Trainer
 from torch.utils._pytree import tree_map_only
 
 from lightning_sgd import CriticalBatchSizeMonitor, TailIndexMonitor
+from lightning_sgd._run.finding import full_text
 from lightning_sgd.functional.noise.gradient_sample import GradientSample
 from lightning_sgd.functional.noise.gradient_tail_index import gradient_tail_index
 from support.programs import generate
@@ -124,7 +125,7 @@ def judge(seed, **settings):
 def judge_noise_scale(monitor, oracle, snapshots):
     if (scale := monitor.noise_scale) is None:
         return Verdict(WRONG, "no result, and no warning")
-    finding = monitor.describe_findings()
+    finding = full_text(monitor._interpret_history())
     steps = re.search(r"steps? (\d+)(?: to (\d+))?", finding)
     window = int(steps[1]), int(steps[2] or steps[1])
     expected = oracle.noise_scale(snapshots.between(*window, NUM_POINTS), NUM_GRADIENTS)

@@ -15,8 +15,8 @@ from torch.optim import Optimizer
 from lightning_sgd._run._message import MessageLike
 from lightning_sgd._tensors.samples import batch_size_of
 from lightning_sgd._tensors.shards import is_fsdp_unit, local_part
+from lightning_sgd.callbacks._monitoring.budget import Sizes
 from lightning_sgd.callbacks._monitoring.messages import Trouble
-from lightning_sgd.callbacks._monitoring.schedule import Sizes
 from lightning_sgd.functional.layers import plain_name
 from lightning_sgd.functional.noise.gradient_sample import flattened
 from lightning_sgd.functional.noise.noise_scale import GradientNoise

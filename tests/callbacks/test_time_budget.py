@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lightning_sgd.callbacks._monitoring.schedule import MeasurementSchedule
+from lightning_sgd.callbacks._monitoring.budget import TimeBudget
 
 EIGHTH = 1 / 8 / 0.8  # of which four fifths are planned for
 
@@ -28,9 +28,7 @@ def test_a_schedule_by_hand():
     # In eighths of a second: a count earns 1, a full look costs 4, a cheap one 1, the first of them unknown. From 0:
     # −4 is paid back at 4. Cheap looks may have half of the budget g: at 9 the fifth would make 2·5 > 9. The full
     # look is wanted from 10 on, and paid at 14, when 10 have been spent, 6 of them by cheap looks.
-    schedule = MeasurementSchedule(
-        every=1, max_overhead=EIGHTH, full_every=10, has_cheap_measurement=True
-    )
+    schedule = TimeBudget(every=1, max_overhead=EIGHTH, full_every=10, has_cheap_measurement=True)
     looks, cheap_looks = simulate(schedule, 26)
     assert looks == [0, 14, 24]
     assert cheap_looks == [4, 6, 7, 8, 10, 12, 15, 16, 18, 20, 22, 25]
@@ -40,38 +38,32 @@ def test_a_schedule_by_hand():
 
 def test_only_full_looks_by_hand():
     # Spent so far and as much again: 8 after the first, then 4 more for each.
-    looks, cheap_looks = simulate(MeasurementSchedule(every=1, max_overhead=EIGHTH), 26)
+    looks, cheap_looks = simulate(TimeBudget(every=1, max_overhead=EIGHTH), 26)
     assert (looks, cheap_looks) == ([0, 8, 12, 16, 20, 24], [])
 
 
 def test_ticks_are_multiples_of_the_interval():
-    looks, _ = simulate(MeasurementSchedule(every=3, max_overhead=EIGHTH), 26)
+    looks, _ = simulate(TimeBudget(every=3, max_overhead=EIGHTH), 26)
     assert looks == [0, 9, 12, 18, 21, 24]
 
 
 def test_quick_looks_are_always_full():
     # On a small network nobody should have to wait ten epochs for the rank.
-    schedule = MeasurementSchedule(
-        every=1, max_overhead=0.5, full_every=10, has_cheap_measurement=True
-    )
+    schedule = TimeBudget(every=1, max_overhead=0.5, full_every=10, has_cheap_measurement=True)
     looks, cheap_looks = simulate(schedule, 5, look=0.09, cheap=0.05)
     assert (looks, cheap_looks) == ([0, 1, 2, 3, 4], [])
     assert not schedule.alternates
 
 
 def test_affordable_but_slow_looks_are_full_every_so_often():
-    schedule = MeasurementSchedule(
-        every=2, max_overhead=1.0, full_every=3, has_cheap_measurement=True
-    )
+    schedule = TimeBudget(every=2, max_overhead=1.0, full_every=3, has_cheap_measurement=True)
     looks, cheap_looks = simulate(schedule, 15)
     assert (looks, cheap_looks) == ([0, 6, 12], [2, 4, 8, 10, 14])
     assert schedule.alternates
 
 
 def test_the_last_look_is_full_whatever_the_budget():
-    schedule = MeasurementSchedule(
-        every=1, max_overhead=EIGHTH, full_every=10, has_cheap_measurement=True
-    )
+    schedule = TimeBudget(every=1, max_overhead=EIGHTH, full_every=10, has_cheap_measurement=True)
     schedule.record("look", 0, 0.5)
     assert schedule.choose(8, 8.0).kind == "glance"
     assert schedule.choose(8, 0.1, progress=1.0).kind == "look"
@@ -88,7 +80,7 @@ def test_the_last_look_is_full_whatever_the_budget():
 def test_the_budget_is_kept_and_full_looks_are_never_starved(
     every, share, look, cheaper, pace, full_every
 ):
-    schedule = MeasurementSchedule(every, share, full_every, has_cheap_measurement=True)
+    schedule = TimeBudget(every, share, full_every, has_cheap_measurement=True)
     num_ticks, cheap = 1000, look / cheaper
     looks, cheap_looks = simulate(schedule, num_ticks, pace, look, cheap)
     made = sorted([(now, look) for now in looks] + [(now, cheap) for now in cheap_looks])
@@ -108,33 +100,27 @@ def test_the_budget_is_kept_and_full_looks_are_never_starved(
 
 
 def test_without_a_limit_every_look_is_made_and_full():
-    schedule = MeasurementSchedule(
-        every=3, max_overhead=None, full_every=10, has_cheap_measurement=True
-    )
+    schedule = TimeBudget(every=3, max_overhead=None, full_every=10, has_cheap_measurement=True)
     assert simulate(schedule, 10, look=100.0) == ([0, 3, 6, 9], [])
     assert not schedule.needs_time
 
 
 def test_the_costs_keep_the_keys_that_checkpoints_have():
     stored = {"look_cost": 4.0, "glance_cost": 1.0, "spent_on_glances": 3.0}
-    schedule = MeasurementSchedule(every=1, max_overhead=EIGHTH)
+    schedule = TimeBudget(every=1, max_overhead=EIGHTH)
     schedule.load_state_dict(stored)
     assert (schedule.full_cost, schedule.cheap_cost, schedule.spent_on_cheap) == (4.0, 1.0, 3.0)
     assert stored.items() <= schedule.state_dict().items()
 
 
 def test_the_state_brings_back_everything_but_the_settings():
-    schedule = MeasurementSchedule(
-        every=1, max_overhead=EIGHTH, full_every=10, has_cheap_measurement=True
-    )
+    schedule = TimeBudget(every=1, max_overhead=EIGHTH, full_every=10, has_cheap_measurement=True)
     simulate(schedule, 13)
-    other = MeasurementSchedule(
-        every=1, max_overhead=EIGHTH, full_every=10, has_cheap_measurement=True
-    )
+    other = TimeBudget(every=1, max_overhead=EIGHTH, full_every=10, has_cheap_measurement=True)
     other.load_state_dict(schedule.state_dict())
     assert other == schedule
     other.reset()
-    assert other == MeasurementSchedule(
+    assert other == TimeBudget(
         every=1, max_overhead=EIGHTH, full_every=10, has_cheap_measurement=True
     )
 
@@ -149,12 +135,12 @@ def test_the_state_brings_back_everything_but_the_settings():
 )
 def test_impossible_schedules_are_refused(settings, message):
     with pytest.raises(ValueError, match=message):
-        MeasurementSchedule(**settings)
+        TimeBudget(**settings)
 
 
 def test_a_quick_first_look_is_no_estimate_of_the_next():
     # It is slow because libraries load; by its cost alone, a short training would never be looked at again.
-    schedule = MeasurementSchedule(every=1, max_overhead=0.01)
+    schedule = TimeBudget(every=1, max_overhead=0.01)
     schedule.record("look", now=0, cost=0.02)
     assert schedule.choose(now=1, seconds=2.49) is None  # 0.02 s are paid for after 2.5 s
     assert schedule.choose(now=2, seconds=2.5).kind == "look"
@@ -166,7 +152,7 @@ def test_a_quick_first_look_is_no_estimate_of_the_next():
 
 
 def test_a_slow_first_look_is_an_estimate_of_the_next():
-    schedule = MeasurementSchedule(every=1, max_overhead=0.01)
+    schedule = TimeBudget(every=1, max_overhead=0.01)
     schedule.record("look", now=0, cost=0.2)
     assert schedule.choose(now=1, seconds=49.0) is None
     assert schedule.choose(now=2, seconds=50.0).kind == "look"
@@ -174,6 +160,6 @@ def test_a_slow_first_look_is_an_estimate_of_the_next():
 
 @pytest.mark.parametrize(("is_free", "kind"), [(True, ("glance", 1)), (False, None)])
 def test_free_cheap_looks_come_after_every_interval_whatever_the_budget(is_free, kind):
-    schedule = MeasurementSchedule(10, 0.01, has_cheap_measurement=True, is_cheap_free=is_free)
+    schedule = TimeBudget(10, 0.01, has_cheap_measurement=True, is_cheap_free=is_free)
     schedule.record("look", now=0, cost=5.0)
     assert schedule.choose(now=10, seconds=1.0) == kind  # of which 0.01 s may be spent
