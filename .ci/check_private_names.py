@@ -1,4 +1,4 @@
-"""Fail on the use of an underscored name outside its module, or outside its class and the subclasses."""
+"""Fail on the use of an underscored name outside its module or class, and of an underscored file outside its folder."""
 
 import ast
 import sys
@@ -52,9 +52,27 @@ def crossings(sources: dict[str, str]) -> Iterator[tuple[str, str]]:
         yield from ((path, x) for x in sorted(used) if x[0] == "_" and not x.endswith("__"))
 
 
+def private_files(sources: dict[str, str]) -> Iterator[tuple[str, Path]]:
+    """Yield each file with the underscored files that it imports from outside their folder and its subfolders."""
+    paths = [Path(path.removeprefix("lightning_sgd/")) for path in sources]
+    private = {
+        ".".join(["lightning_sgd", *x.with_suffix("").parts]): x for x in paths if x.name[0] == "_"
+    }
+    for (name, text), path in zip(sources.items(), paths, strict=True):
+        if "_migration" in path.parts:  # it completes the stored objects of every folder
+            continue
+        imports = [node for node in ast.walk(ast.parse(text)) if isinstance(node, ast.ImportFrom)]
+        modules = {node.module for node in imports}
+        modules |= {f"{node.module}.{alias.name}" for node in imports for alias in node.names}
+        for module in sorted(modules & private.keys()):
+            if not path.is_relative_to(private[module].parent):
+                yield name, private[module]
+
+
 if __name__ == "__main__":
     files = (file for folder in FOLDERS for file in sorted((ROOT / folder).rglob("*.py")))
-    found = crossings({str(file.relative_to(ROOT)): file.read_text("utf-8") for file in files})
-    errors = [f"{path}: error: `{name}` is private to another file" for path, name in found]
+    texts = {file.relative_to(ROOT).as_posix(): file.read_text("utf-8") for file in files}
+    errors = [f"{path}: error: `{x}` is private to another file" for path, x in crossings(texts)]
+    errors += [f"{path}: error: {x} is private to its folder" for path, x in private_files(texts)]
     if errors:
         sys.exit("\n".join(errors))

@@ -35,7 +35,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from benchmarks._shared import argument_parser, publish, silence, table_head, table_row
 from lightning_sgd import HardSampleMonitor
 from lightning_sgd._run.finding import full_text
-from lightning_sgd.functional.sampling._score_gap import MIN_GAP, score_gap
+from lightning_sgd.functional.sampling.score_gap import MIN_GAP, score_gap
 from lightning_sgd.study.idx import DEBIAN_FOLDER, read_split
 from lightning_sgd.study.models import CNN, WarmupCosine
 

@@ -15,12 +15,12 @@ from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
-from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, capitalized, sentences, with_caveat
+from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd._run.protocols import Faults, ReportsAggregation, StepReport
 from lightning_sgd._system.terminal import printable
-from lightning_sgd._tensors._rendezvous import meet
 from lightning_sgd._tensors.distributed import gather_texts
+from lightning_sgd._tensors.rendezvous import meet
 from lightning_sgd.callbacks._monitoring.messages import not_measured
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
 from lightning_sgd.callbacks._monitoring.too_few import with_too_few

@@ -13,8 +13,8 @@ from torch.optim import SGD, Adam, AdamW
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
-from lightning_sgd._run._message import MessageLike
 from lightning_sgd._run.finding import Finding, same_data, sentences, with_advice
+from lightning_sgd._run.message import MessageLike
 from lightning_sgd._run.preflight import ENOUGH_MEASUREMENTS
 from lightning_sgd.callbacks._monitoring.collected import Collected
 from lightning_sgd.callbacks._monitoring.extra_batches import can_draw
@@ -27,7 +27,7 @@ from lightning_sgd.callbacks._monitoring.gradient_monitor import (
 )
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
 from lightning_sgd.callbacks._monitoring.messages import not_measured
-from lightning_sgd.callbacks._monitoring.recorders._example_source import ASSUMPTION, Examples
+from lightning_sgd.callbacks._monitoring.recorders.example_source import ASSUMPTION, Examples
 from lightning_sgd.callbacks._monitoring.recorders.noise_recorder import NoiseRecorder
 from lightning_sgd.callbacks._monitoring.zero_gradients import ZeroStreak, has_nonzero_gradient
 from lightning_sgd.functional.noise.noise_scale import (

@@ -9,8 +9,8 @@ from typing import ClassVar
 from lightning.pytorch import LightningModule, Trainer
 
 from lightning_sgd._inputs.arguments import check_arguments
-from lightning_sgd._run._message import MessageLike
 from lightning_sgd._run.finding import Finding, result
+from lightning_sgd._run.message import MessageLike
 from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.callbacks._monitoring.messages import not_measured
 from lightning_sgd.callbacks._monitoring.monitor import Monitor

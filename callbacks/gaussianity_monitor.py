@@ -14,8 +14,8 @@ from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
-from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, full_text, result, with_advice, with_details
+from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector, GradientSource
 from lightning_sgd.callbacks._monitoring.gradient_monitor import GradientMonitor
 from lightning_sgd.callbacks._monitoring.history import TimeSeries

@@ -11,11 +11,11 @@ from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 from torch.nn.parameter import is_lazy
 
-from lightning_sgd._inputs._errors import foreign_code
 from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.errors import foreign_code
 from lightning_sgd._inputs.validation import expect, warn_outside_intended_use
-from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, result, with_caveat
+from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd._run.preflight import ENOUGH_MEASUREMENTS
 from lightning_sgd._run.protocols import GivesVotes, refuse_cut_gradients
 from lightning_sgd._tensors.distributed import reduce_mean

@@ -15,7 +15,7 @@ from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.protocols import KeepsRandomStates
 from lightning_sgd._run.random_states import PendingRandomStates, random_states
 from lightning_sgd._tensors.distributed import gather_bytes
-from lightning_sgd.data._epoch_position import EpochPosition, write_states
+from lightning_sgd.data.epoch_position import EpochPosition, write_states
 
 POSITIONS = "positions"
 

@@ -13,8 +13,8 @@ from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
-from lightning_sgd._run._message import MessageLike
 from lightning_sgd._run.finding import Finding, with_advice, with_details
+from lightning_sgd._run.message import MessageLike
 from lightning_sgd._tensors.distributed import gather_texts
 from lightning_sgd.callbacks._monitoring.collected import Collected
 from lightning_sgd.callbacks._monitoring.divergence import has_diverged

@@ -14,8 +14,8 @@ from torch import Tensor
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.spelling import closest
 from lightning_sgd._inputs.validation import Words, expect
-from lightning_sgd._run._message import MessageLike
 from lightning_sgd._run.finding import Finding, diverged, result, with_details
+from lightning_sgd._run.message import MessageLike
 from lightning_sgd._tensors.distributed import reduce_sum
 from lightning_sgd._tensors.shards import free_gathered_weights, full_tensor, refuse_flattened_model
 from lightning_sgd.callbacks._monitoring.history import TimeSeries

@@ -15,13 +15,13 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import Words, expect, expect_one_of, expect_whole
-from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, result, with_details
+from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd._run.random_states import random_states_kept
-from lightning_sgd._tensors._rendezvous import collective
 from lightning_sgd._tensors.batches import find_continuous_inputs, value_at
 from lightning_sgd._tensors.distributed import reduce_sum
 from lightning_sgd._tensors.model_calls import ModelCall
+from lightning_sgd._tensors.rendezvous import collective
 from lightning_sgd._tensors.shards import refuse_sharded_model
 from lightning_sgd.callbacks._monitoring.budget import Sizes
 from lightning_sgd.callbacks._monitoring.extra_batches import (

@@ -18,8 +18,8 @@ from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, is_finite_at_least
 from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
-from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, result
+from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.protocols import refuse_cut_gradients
 from lightning_sgd._run.reporter import HasFindings, Reporter
@@ -30,11 +30,11 @@ from lightning_sgd.functional.optim.tra import (
     pull_strength,
     regularized_gradients,
 )
-from lightning_sgd.optimizers._anchor_check import AnchorCheck
-from lightning_sgd.optimizers._frozen import drop_stale_gradients, note_applied_gradients
-from lightning_sgd.optimizers._overrides import override, restore, scheduled_lrs
-from lightning_sgd.optimizers._stages import StagedOptimizer, check_stages
-from lightning_sgd.optimizers._tensors import refuse_sharded, refuse_sparse
+from lightning_sgd.optimizers.anchor_check import AnchorCheck
+from lightning_sgd.optimizers.frozen import drop_stale_gradients, note_applied_gradients
+from lightning_sgd.optimizers.overrides import override, restore, scheduled_lrs
+from lightning_sgd.optimizers.stages import StagedOptimizer, check_stages
+from lightning_sgd.optimizers.tensors import refuse_sharded, refuse_sparse
 
 
 @check_arguments

@@ -73,3 +73,16 @@ def test_lint_finds_private_imports_and_attributes(root):
         "b.py": "from lightning_sgd import _a, _imported\na._written = a._read(self._inherited)",
     }
     assert [name for _, name in crossings(sources)] == ["_imported", "_read", "_written"]
+
+
+def test_lint_finds_private_files_outside_their_folder(root):
+    private_files = runpy.run_path(str(root / ".ci" / "check_private_names.py"))["private_files"]
+    imports = "from lightning_sgd.a._own import x", "from lightning_sgd.a import _own"
+    sources = {
+        "lightning_sgd/a/_own.py": "",
+        "lightning_sgd/a/inner/near.py": imports[0],
+        "lightning_sgd/b/far.py": imports[0],
+        "callbacks/farther.py": imports[1],
+    }
+    found = [name for name, _ in private_files(sources)]
+    assert found == ["lightning_sgd/b/far.py", "callbacks/farther.py"]

@@ -205,7 +205,7 @@ def test_the_guide_lists_every_code():
 def test_the_script_of_the_guide_fails_on_a_warning(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("lightning_sgd.callbacks._monitoring.figures._rendered", lambda *_: b"")
-    (script,) = re.findall(r"(?s)```python\n(.*?)```", GUIDE)
+    script, *_ = re.findall(r"(?s)```python\n(.*?)```", GUIDE)
     script = script.replace("max_epochs=3", "max_epochs=1, accelerator='cpu'")
     exec(script, {})
     with pytest.raises(SystemExit, match="diverged: "):

@@ -22,7 +22,7 @@ from support.programs.judge import (
 
 from lightning_sgd import HardSampleMonitor, PrioritySampling
 from lightning_sgd._capture import loss_checks, step_scores
-from lightning_sgd.functional.sampling._batch_factors import Factor
+from lightning_sgd.functional.sampling.batch_factors import Factor
 
 SEEDS = range(80)
 

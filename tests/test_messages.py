@@ -22,8 +22,8 @@ from lightning_sgd import (
     StochasticSignStrategy,
     TailIndexMonitor,
 )
-from lightning_sgd._run._message import closing_lines, detail, start_line
 from lightning_sgd._run.finding import diverged, full_text, result
+from lightning_sgd._run.message import closing_lines, detail, start_line
 
 sgd = partial(torch.optim.SGD, lr=0.05)
 

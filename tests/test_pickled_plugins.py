@@ -151,6 +151,24 @@ def test_attributes_that_0_7_0_has_pickled_under_other_names_keep_their_values()
     assert schedule.full_cost > 0
 
 
+@pytest.mark.parametrize("case", ["CurvatureMonitor", "GradientErrorMonitor", "TailIndexMonitor"])
+def test_a_monitor_that_0_7_0_has_pickled_keeps_its_schedule_and_values(case, monkeypatch):
+    with zipfile.ZipFile(Path(__file__).parent / "checkpoints/efd5bfb9/plugins.zip") as archive:
+        content = archive.read(f"{case}/used")
+    with monkeypatch.context() as patch:
+        patch.setattr(f"lightning_sgd.{case}.__setstate__", lambda self, x: vars(self).update(x))
+        raw = vars(pickle.loads(content))
+    monitor = pickle.loads(content)
+    state = monitor.state_dict()
+    assert raw["_last_count"] > 0
+    assert (state["last_count"], state["seconds"]) == (raw["_last_count"], raw["_seconds_before"])
+    assert state["schedule"] == raw["schedule"].state_dict()
+    assert str(raw["_interval"]) in monitor.state_key
+    assert monitor.findings == raw["_finding_store"].read() != ()
+    steps = {key: [step for step, _ in pairs] for key, pairs in raw["_logged"].items()}
+    assert {key: list(by_step) for key, by_step in monitor.measurements.items()} == steps
+
+
 def test_a_monitor_that_0_7_0_has_migrated_and_pickled_again_works(tmp_path):
     case = "CriticalBatchSizeMonitor.recorded"
     content = (Path(__file__).parent / "checkpoints/efd5bfb9/migrated_monitor.pkl").read_bytes()

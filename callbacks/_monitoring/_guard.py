@@ -11,14 +11,14 @@ from typing import Any, Protocol, TypeVar
 
 from lightning.pytorch import Callback, Trainer
 
-from lightning_sgd._inputs._errors import is_internal, is_out_of_memory
+from lightning_sgd._inputs.errors import is_internal, is_out_of_memory
 from lightning_sgd._inputs.validation import warn_no_effect
 from lightning_sgd._lightning.namespaces import KNOWN_PACKAGES
 from lightning_sgd._run.observer import observe
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.run import Run
 from lightning_sgd._system.terminal import printable
-from lightning_sgd._tensors._rendezvous import ACTIVE, PeerStopped, Rendezvous
+from lightning_sgd._tensors.rendezvous import ACTIVE, PeerStopped, Rendezvous
 
 T = TypeVar("T")
 C = TypeVar("C", bound=type)

@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Protocol
 from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 
-from lightning_sgd._run._message import MessageLike, detail
+from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd._tensors.samples import has_plain_batches, loader_batch_size
 from lightning_sgd.callbacks._monitoring.budget import Sizes
 from lightning_sgd.callbacks._monitoring.extra_batches import can_draw

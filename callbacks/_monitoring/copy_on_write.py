@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lightning_sgd._inputs._errors import deliberate
+from lightning_sgd._inputs.errors import deliberate
 from lightning_sgd._tensors.watcher import Watcher
 
 _UNDECLARED_WRITES = "running_mean", "running_var"

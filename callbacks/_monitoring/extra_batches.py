@@ -29,7 +29,7 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
-from lightning_sgd._inputs._errors import deliberate, foreign_code
+from lightning_sgd._inputs.errors import deliberate, foreign_code
 from lightning_sgd._lightning.modules import attached_trainer, before_batch_transfer
 from lightning_sgd._lightning.namespaces import copies
 from lightning_sgd._lightning.patches import Patches
@@ -40,7 +40,7 @@ from lightning_sgd._tensors.devices import seed_torch, to_host
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd._tensors.model_calls import loss_of
 from lightning_sgd._tensors.samples import has_plain_batches, loader_batch_size
-from lightning_sgd.callbacks._monitoring._generators import draws_unwatched, generators_kept
+from lightning_sgd.callbacks._monitoring.generators import draws_unwatched, generators_kept
 from lightning_sgd.callbacks._monitoring.module_state import iterator_in, module_state_kept
 from lightning_sgd.data.resumable import RepeatableSampler, ResumableDataLoader
 from lightning_sgd.sampling.priority_loader import PriorityDataLoader

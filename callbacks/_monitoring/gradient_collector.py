@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from lightning_sgd._inputs.validation import expect, expect_one_of, warn_no_effect
 from lightning_sgd._lightning.namespaces import is_instance
-from lightning_sgd._run._message import MessageLike, detail
+from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd._tensors.batches import clone_batch, tensors_in
 from lightning_sgd._tensors.devices import seed_torch
 from lightning_sgd._tensors.distributed import reduce_max

@@ -16,7 +16,6 @@ from torch.optim import Optimizer
 from lightning_sgd._inputs.validation import expect_one_of, warn_no_effect
 from lightning_sgd._lightning.loops import is_accumulating
 from lightning_sgd._lightning.namespaces import is_instance
-from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import (
     Finding,
     diverged,
@@ -27,6 +26,7 @@ from lightning_sgd._run.finding import (
 )
 from lightning_sgd._run.instances import numbered_key
 from lightning_sgd._run.length import num_training_steps
+from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd._run.preflight import ENOUGH_MEASUREMENTS
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd._tensors.shards import refuse_flattened_model, refuse_sharded_model

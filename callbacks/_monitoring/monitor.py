@@ -15,22 +15,22 @@ from lightning.pytorch.utilities import rank_zero_info
 from torch import Tensor
 from torch.nn.parameter import is_lazy
 
-from lightning_sgd._inputs._errors import is_deliberate
 from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.errors import is_deliberate
 from lightning_sgd._inputs.validation import warn_no_effect
 from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._lightning.loops import call_hook
-from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, diverged
 from lightning_sgd._run.log import keep_metrics, log_metrics, logger_names
+from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd._run.metric_keys import without_duplicates
 from lightning_sgd._run.observer import observe
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._run.reporter import Reporter
-from lightning_sgd._tensors._rendezvous import meet
 from lightning_sgd._tensors.distributed import reduce_max
 from lightning_sgd._tensors.no_collectives import NoCollectives
+from lightning_sgd._tensors.rendezvous import meet
 from lightning_sgd.callbacks._monitoring import messages
 from lightning_sgd.callbacks._monitoring._guard import Guard, guard_hooks
 from lightning_sgd.callbacks._monitoring._returned import as_numbers, expect_findings

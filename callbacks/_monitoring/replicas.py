@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from lightning.pytorch import Trainer
 
 from lightning_sgd._run.protocols import HasReplicas
-from lightning_sgd._tensors._rendezvous import collective
+from lightning_sgd._tensors.rendezvous import collective
 
 
 def ranks_agree(trainer: Trainer) -> bool:

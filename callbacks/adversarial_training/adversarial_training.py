@@ -12,16 +12,25 @@ import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.trainer.states import TrainerFn
 from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
+from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
 
 from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.validation import (
+    expect,
+    expect_one_of,
+    expect_whole,
+    is_finite_at_least,
+    warn_no_effect,
+)
 from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._lightning.patches import Patches
-from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, result, with_advice
 from lightning_sgd._run.log import logger_names
+from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.reporter import HasFindings, Reporter
+from lightning_sgd._tensors.shards import refuse_sharded_model
 from lightning_sgd.callbacks._monitoring.figures import publish_if_possible
 from lightning_sgd.callbacks.adversarial_training.adversarial_step import (
     AdversarialStep,
@@ -34,16 +43,13 @@ from lightning_sgd.callbacks.adversarial_training.evaluation import (
     RobustEvaluation,
     draw_curve,
 )
-from lightning_sgd.callbacks.adversarial_training.settings import (
-    BETA,
-    check_settings,
-    refuse_unsupported,
-)
-from lightning_sgd.functional.adversarial.lp_attack import LpAttack
+from lightning_sgd.functional.adversarial.lp_attack import LpAttack, expect_adversary
 from lightning_sgd.functional.adversarial.robustness import RobustCurve
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
+
+BETA = 6.0
 
 
 @check_arguments
@@ -416,3 +422,46 @@ class AdversarialTraining(HasFindings, TrainerCallback):
                 "monitor `robust/val_loss` with ModelCheckpoint.",
             )
         return finding
+
+
+def check_settings(
+    attack: LpAttack,
+    eval_attack: LpAttack,
+    objective: Objective,
+    ratio: float,
+    beta: float,
+    num_eval_batches: int | None,
+) -> None:
+    """Reject values that are out of range or contradict each other, and warn of those without effect."""
+    expect_one_of(objective, Objective, "objective")
+    for name, given in (("attack", attack), ("eval_attack", eval_attack)):
+        expect_adversary(given, name)
+    expect(0 <= ratio <= 1, "ratio", "in [0, 1]", ratio, "It is a fraction of the samples.")
+    expect(is_finite_at_least(beta, 0), "beta", "a number ≥ 0", beta, "6 is usual.")
+    if num_eval_batches is not None:
+        expect_whole(num_eval_batches, 0, "num_eval_batches", "Omit it for all.")
+    if objective == "trades":
+        remedy = "The KL term has zero gradient at the clean inputs."
+        expect(attack.random_start, "random_start", "True for `trades`", False, remedy)
+    elif beta != BETA:
+        warn_no_effect(f"`beta` has no effect on objective={objective!r}.")
+
+
+def refuse_unsupported(trainer: Trainer, pl_module: LightningModule, objective: Objective) -> None:
+    """Reject runs in which the step cannot be replaced."""
+    remedy = "Use a strategy that replicates parameters, such as `ddp`."
+    refuse_sharded_model(pl_module, "AdversarialTraining", remedy)
+    if is_param_in_hook_signature(pl_module.training_step, "dataloader_iter", explicit=True):
+        raise ValueError(
+            "Expected `training_step` to take a batch for AdversarialTraining, got one that takes an iterator. Write "
+            "training_step(self, batch, batch_idx)."
+        )
+    if objective in ("trades", "free"):
+        is_automatic = pl_module.automatic_optimization
+        expected = f"True for `{objective}`"
+        remedy = "Use `madry` or `fast`."
+        expect(is_automatic, "automatic_optimization", expected, is_automatic, remedy)
+    if objective == "free":
+        num = trainer.accumulate_grad_batches
+        remedy = "`free` takes several steps per batch: use larger batches, or another objective."
+        expect(num == 1, "accumulate_grad_batches", "1 for `free`", num, remedy)

@@ -22,10 +22,10 @@ from lightning_sgd._inputs.validation import (
 )
 from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
-from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, result
 from lightning_sgd._run.length import count_steps
 from lightning_sgd._run.log import log_metrics
+from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.reporter import HasFindings, Reporter
 from lightning_sgd._tensors.distributed import reduce_max
@@ -51,7 +51,7 @@ from lightning_sgd.data.effective_batch import (
     samples_per_step,
 )
 from lightning_sgd.functional.noise.noise_scale import steps_ratio
-from lightning_sgd.optimizers._overrides import override, restore
+from lightning_sgd.optimizers.overrides import override, restore
 
 if TYPE_CHECKING:
     from torch.utils.hooks import RemovableHandle

@@ -21,8 +21,8 @@ from lightning_sgd._planning.plans import Plan, Training, choose_plan, measured_
 from lightning_sgd._planning.round_costs import MAX_REPLICAS, loss_range
 from lightning_sgd._run.finding import Finding, with_caveat, with_details
 from lightning_sgd._run.run import Run
-from lightning_sgd._tensors._rendezvous import collective
 from lightning_sgd._tensors.distributed import gather_numbers, reduce_max
+from lightning_sgd._tensors.rendezvous import collective
 from lightning_sgd.callbacks.communication_monitor.rank_table import mean_row
 from lightning_sgd.functional.distributed.step_time import WORTH_IT
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic

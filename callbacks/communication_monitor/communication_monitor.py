@@ -15,9 +15,9 @@ from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
-from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, with_advice, with_details
 from lightning_sgd._run.folders import log_folder
+from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd._run.metric_keys import under_duplicate_keys
 from lightning_sgd._run.preflight import ENOUGH_MEASUREMENTS
 from lightning_sgd._run.run import Run

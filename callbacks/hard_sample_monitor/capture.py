@@ -27,7 +27,7 @@ from lightning_sgd._lightning.loops import around_iterator_creation
 from lightning_sgd._lightning.modules import is_compiled
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._run.random_states import random_states_kept
-from lightning_sgd.callbacks._monitoring._generators import generators_kept
+from lightning_sgd.callbacks._monitoring.generators import generators_kept
 from lightning_sgd.callbacks._monitoring.module_state import module_state_kept
 from lightning_sgd.sampling.priority_loader import own_methods
 from lightning_sgd.sampling.sum_tree import Indices

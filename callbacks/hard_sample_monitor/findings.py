@@ -15,7 +15,7 @@ from lightning_sgd._run.run import Run
 from lightning_sgd._tensors.batches import leaves
 from lightning_sgd.callbacks._monitoring.origins import Samples, describe_classes, loading
 from lightning_sgd.callbacks.hard_sample_monitor.table import SampleTable
-from lightning_sgd.functional.sampling._score_gap import group_stands_out, hard_classes
+from lightning_sgd.functional.sampling.score_gap import group_stands_out, hard_classes
 
 NUM_NAMED = 3
 MIN_VISITS = 3

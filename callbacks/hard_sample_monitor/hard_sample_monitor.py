@@ -11,12 +11,12 @@ from typing import Any, ClassVar
 from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 
-from lightning_sgd._inputs._errors import deliberate
 from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.errors import deliberate
 from lightning_sgd._inputs.validation import warn_at_user_line, warn_no_effect
 from lightning_sgd._lightning.signals import is_requeueing
-from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, with_caveat, with_details
+from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd._run.run import Run
 from lightning_sgd._tensors.batches import map_leaves
 from lightning_sgd._tensors.distributed import gather_numbers
@@ -32,7 +32,7 @@ from lightning_sgd.callbacks.hard_sample_monitor.findings import (
 from lightning_sgd.callbacks.hard_sample_monitor.outputs import publish
 from lightning_sgd.callbacks.hard_sample_monitor.table import SampleTable, exchange
 from lightning_sgd.callbacks.priority_sampling import PrioritySampling
-from lightning_sgd.functional.sampling._relative_losses import RunningLoss
+from lightning_sgd.functional.sampling.relative_losses import RunningLoss
 
 EXCHANGE_EVERY = 256
 """Most batches whose losses stay on the device."""

@@ -17,7 +17,7 @@ from lightning_sgd._capture.loss_recorder import OTHER_CLASSES
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd._tensors.distributed import gather, reduce_max
 from lightning_sgd.callbacks.hard_sample_monitor.capture import Visits
-from lightning_sgd.functional.sampling._relative_losses import RunningLoss
+from lightning_sgd.functional.sampling.relative_losses import RunningLoss
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

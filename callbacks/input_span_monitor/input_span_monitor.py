@@ -19,11 +19,11 @@ from rich.filesize import decimal
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from lightning_sgd._inputs._errors import deliberate
 from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.errors import deliberate
 from lightning_sgd._inputs.validation import expect, warn_outside_intended_use
-from lightning_sgd._run._message import MessageLike
 from lightning_sgd._run.finding import Finding, result
+from lightning_sgd._run.message import MessageLike
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors.batches import clone_batch
 from lightning_sgd._tensors.distributed import reduce_max, reduce_sum

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
-from lightning_sgd._inputs._errors import own_code
+from lightning_sgd._inputs.errors import own_code
 from lightning_sgd.functional.spectra.input_span import InputGram, has_input_span, layer_dimensions
 from lightning_sgd.functional.spectra.weight_matrices import WeightMatrix, find_weight_matrices
 

@@ -9,9 +9,9 @@ from typing import Any
 from lightning.pytorch import Trainer
 
 from lightning_sgd._inputs.validation import warn_no_effect
-from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.length import num_training_epochs
 from lightning_sgd._run.log import logger_names
+from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd.callbacks._monitoring.batch_norms import batch_norms
 from lightning_sgd.sampling import PrioritySampler
 from lightning_sgd.sampling.selection import Selection

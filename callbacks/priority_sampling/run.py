@@ -44,7 +44,6 @@ from lightning_sgd.callbacks.priority_sampling.candidates import check_selectabl
 from lightning_sgd.callbacks.priority_sampling.exchange import ScoredBatch, exchange
 from lightning_sgd.callbacks.priority_sampling.fingerprint import Fingerprint
 from lightning_sgd.callbacks.priority_sampling.report import PriorityHistory, with_hardest
-from lightning_sgd.functional.sampling._score_gap import hard_classes
 from lightning_sgd.functional.sampling.priority_sampling import (
     WeightNorm,
     batch_size_gain,
@@ -52,6 +51,7 @@ from lightning_sgd.functional.sampling.priority_sampling import (
     priority_values,
 )
 from lightning_sgd.functional.sampling.sample_losses import NAMES
+from lightning_sgd.functional.sampling.score_gap import hard_classes
 from lightning_sgd.sampling import PrioritySampler
 from lightning_sgd.sampling.draw import Draw
 from lightning_sgd.sampling.selection import Selection

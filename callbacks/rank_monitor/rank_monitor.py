@@ -12,8 +12,8 @@ from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lightning_sgd._inputs._errors import deliberate
 from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.errors import deliberate
 from lightning_sgd._inputs.validation import (
     NoEffectWarning,
     expect,
@@ -21,8 +21,8 @@ from lightning_sgd._inputs.validation import (
     warn_outside_intended_use,
 )
 from lightning_sgd._lightning.loops import is_accumulating
-from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, with_caveat, with_details
+from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd._run.preflight import ENOUGH_MEASUREMENTS
 from lightning_sgd._tensors.distributed import reduce_sum
 from lightning_sgd._tensors.shards import free_gathered_weights, is_sharded, refuse_flattened_model

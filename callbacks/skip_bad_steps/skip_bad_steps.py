@@ -8,14 +8,17 @@ from dataclasses import asdict
 from functools import partial
 from typing import Any, ClassVar
 
+import torch.distributed as dist
 from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from lightning_sgd._inputs._errors import deliberate
 from lightning_sgd._inputs.arguments import check_arguments
+from lightning_sgd._inputs.errors import deliberate
+from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.patches import Patches
+from lightning_sgd._lightning.plugins import ddp_comm_state
 from lightning_sgd._run.finding import Finding
 from lightning_sgd._run.folders import file_names, log_folder, path_of
 from lightning_sgd._run.log import is_log_due, log_metrics
@@ -24,8 +27,8 @@ from lightning_sgd._run.protocols import SkipsSteps
 from lightning_sgd._run.reporter import HasFindings, Reporter
 from lightning_sgd._run.run import Run
 from lightning_sgd._tensors.distributed import gather_texts
+from lightning_sgd._tensors.shards import USE_FSDP2, refuse_flattened_model
 from lightning_sgd.callbacks.skip_bad_steps.guard import StepGuard
-from lightning_sgd.callbacks.skip_bad_steps.requirements import reject_unsupported
 from lightning_sgd.callbacks.skip_bad_steps.skips import BadStep, SkipLog
 from lightning_sgd.functional.noise.bad_steps import MAX_BAD_STEPS, StepHistory
 from lightning_sgd.functional.noise.spikes import SEVERE, WINDOW
@@ -227,3 +230,28 @@ class SkipBadSteps(HasFindings, TrainerCallback):
                         f"data and `{FOLDER}` in the run's folder, or resume with a lower learning rate."
                     )
                 )
+
+
+def reject_unsupported(trainer: Trainer) -> None:
+    """Raise if the gradient is out of reach, or stays in the state of a communication hook."""
+    strategy = trainer.strategy
+    expect(
+        not strategy.handles_gradient_accumulation,
+        "strategy",
+        "one that leaves the optimizer step to Lightning, with SkipBadSteps",
+        Words(type(strategy).__name__),
+        USE_FSDP2,
+    )
+    refuse_flattened_model(trainer.lightning_module, "SkipBadSteps")
+    if dist.is_available() and (state := ddp_comm_state(strategy)) is not None:
+        from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState
+
+        expect(
+            not (
+                isinstance(state, PowerSGDState) and (state.use_error_feedback or state.warm_start)
+            ),
+            "ddp_comm_state",
+            "without memory of earlier gradients, with SkipBadSteps",
+            Words("PowerSGD with error feedback or a warm start"),
+            "A NaN would stay in it. To send fewer bytes, use the strategy `local_sgd_int2`.",
+        )

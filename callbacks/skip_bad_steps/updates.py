@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._lightning.plugins import AFTER_CLOSURE_HOOK
-from lightning_sgd.optimizers._overrides import restore
+from lightning_sgd.optimizers.overrides import restore
 
 
 class _Skipped(BaseException):

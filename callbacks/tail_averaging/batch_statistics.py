@@ -9,7 +9,7 @@ from lightning.pytorch.trainer.states import TrainerFn
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
-from lightning_sgd._run._message import MessageLike, detail
+from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd._run.observer import observe
 from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.callbacks._monitoring.batch_norms import (

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, diverged, result
+from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd.callbacks.tail_averaging.averaged_weights import AveragedWeights
 
 

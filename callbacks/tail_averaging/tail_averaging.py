@@ -27,15 +27,15 @@ from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
 from lightning_sgd._lightning.loops import before_end_hooks
 from lightning_sgd._lightning.patches import Patches
-from lightning_sgd._run._message import MessageLike
 from lightning_sgd._run.finding import Finding, result
 from lightning_sgd._run.length import num_training_steps
+from lightning_sgd._run.message import MessageLike
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.protocols import HasReplicas, SavesRanks, SharesWeights
 from lightning_sgd._run.reporter import HasFindings, Reporter
 from lightning_sgd._run.tail_start import expect_tail_start, is_before_tail, num_steps_before_tail
 from lightning_sgd._tensors.shards import is_sharded, refuse_flattened_model
-from lightning_sgd.callbacks._training._renamed_keys import RenamedKeys
+from lightning_sgd.callbacks._renamed_keys import RenamedKeys
 from lightning_sgd.callbacks.tail_averaging._own_average import OwnAverage
 from lightning_sgd.callbacks.tail_averaging._renaming import renamed, renamer
 from lightning_sgd.callbacks.tail_averaging.averaged_weights import AveragedWeights, named_tensors

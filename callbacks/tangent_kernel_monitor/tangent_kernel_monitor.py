@@ -20,8 +20,8 @@ from lightning_sgd._inputs.validation import (
     expect_whole,
     is_finite_at_least,
 )
-from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, diverged, result, sentences, with_details
+from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd._run.preflight import steps_left
 from lightning_sgd._tensors.distributed import gather_numbers, reduce_max
 from lightning_sgd._tensors.shards import refuse_sharded_model

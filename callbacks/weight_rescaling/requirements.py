@@ -18,8 +18,8 @@ from lightning_sgd._tensors.shards import refuse_sharded_model
 from lightning_sgd.callbacks.tail_averaging import TailAveraging
 from lightning_sgd.callbacks.trajectory_regularization import TrajectoryRegularization
 from lightning_sgd.callbacks.weight_rescaling.rescaled_optimizer import KNOWN_STATES, Settings
-from lightning_sgd.optimizers._stages import StagedOptimizer
 from lightning_sgd.optimizers.ml_bfgs.ml_bfgs import MLBFGS
+from lightning_sgd.optimizers.stages import StagedOptimizer
 from lightning_sgd.strategies._averaging.parameter_averaging import ParameterAveragingStrategy
 from lightning_sgd.strategies.overlap_local_sgd import OverlapLocalSGDStrategy
 

@@ -22,14 +22,14 @@ from lightning_sgd._inputs.validation import (
 )
 from lightning_sgd._lightning.bases import TrainerCallback, expect_supported
 from lightning_sgd._lightning.checkpoints import make_state_key
-from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding, result
 from lightning_sgd._run.log import is_log_due, log_metrics, logger_names
+from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd._run.observer import observe
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.reporter import HasFindings, Reporter
 from lightning_sgd._tensors.devices import to_host
-from lightning_sgd.callbacks._training._renamed_keys import RenamedKeys
+from lightning_sgd.callbacks._renamed_keys import RenamedKeys
 from lightning_sgd.callbacks.weight_rescaling.find_layers import find_layers
 from lightning_sgd.callbacks.weight_rescaling.normalized_layers import NormalizedLayer, clean
 from lightning_sgd.callbacks.weight_rescaling.requirements import (

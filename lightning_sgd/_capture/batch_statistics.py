@@ -14,7 +14,7 @@ from lightning_sgd._capture.owners import TensorTable
 from lightning_sgd._capture.step_trace import is_plain
 from lightning_sgd._capture.tracer import OwnerTracer
 from lightning_sgd._tensors.devices import upload
-from lightning_sgd.functional.sampling import _weighted_batch_norm as weighted
+from lightning_sgd.functional.sampling import weighted_batch_norm as weighted
 
 
 class WeightedStatistics:

@@ -23,8 +23,8 @@ from lightning_sgd._capture.loss_formula import (
 )
 from lightning_sgd._capture.step_trace import StepTrace
 from lightning_sgd._tensors.devices import upload
-from lightning_sgd.functional.sampling import _batch_factors as factors
-from lightning_sgd.functional.sampling._batch_factors import Count, Counts, FactorHistory
+from lightning_sgd.functional.sampling import batch_factors as factors
+from lightning_sgd.functional.sampling.batch_factors import Count, Counts, FactorHistory
 
 _MAX_APART = 8
 """Most terms whose contributions to the scores are kept apart."""

@@ -21,7 +21,7 @@ from torch.utils import _pytree as pytree
 
 from lightning_sgd._capture.rules import is_elementwise
 from lightning_sgd._tensors.devices import upload
-from lightning_sgd.functional.sampling._segments import ratio, segment_sum
+from lightning_sgd.functional.sampling.segments import ratio, segment_sum
 
 DIVISIONS = frozenset({"div", "divide", "true_divide", "truediv", "itruediv"})
 ADDITIONS = frozenset({"add", "iadd", "radd", "sub", "isub", "rsub", "stack", "cat", "setitem"})

@@ -28,7 +28,7 @@ from lightning_sgd._capture.loss_recorder import (
 )
 from lightning_sgd._capture.step_scores import CheckedLoss, StepScores
 from lightning_sgd._capture.step_trace import StepTrace
-from lightning_sgd._inputs._errors import is_internal
+from lightning_sgd._inputs.errors import is_internal
 from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches

@@ -22,10 +22,10 @@ from lightning_sgd._capture.loss_formula import Denominator, Kind, Term, Weighte
 from lightning_sgd._capture.loss_graph import is_of_parameters
 from lightning_sgd._capture.owners import SEVERAL, TensorTable, has_strays, sole_owner
 from lightning_sgd._capture.step_trace import StepTrace, edges_of, is_plain
-from lightning_sgd._inputs._errors import deliberate, foreign_code, is_internal
+from lightning_sgd._inputs.errors import deliberate, foreign_code, is_internal
 from lightning_sgd._inputs.validation import expect
 from lightning_sgd._tensors.devices import upload
-from lightning_sgd.functional.sampling._loss_elements import (
+from lightning_sgd.functional.sampling.loss_elements import (
     OVER_CLASSES,
     REDUCED_DIMS,
     RowLoss,

@@ -14,7 +14,7 @@ from lightning_sgd._capture.batch_rows import UNKNOWN
 from lightning_sgd._capture.loss_formula import Term
 from lightning_sgd._capture.loss_graph import LossGraph
 from lightning_sgd._tensors.devices import upload
-from lightning_sgd.functional.sampling._segments import segment_sum
+from lightning_sgd.functional.sampling.segments import segment_sum
 
 
 class OutputGradients:

@@ -28,9 +28,9 @@ from lightning_sgd._capture.loss_formula import (
 from lightning_sgd._capture.loss_graph import LossGraph
 from lightning_sgd._capture.loss_recorder import LOSS_SCORES, LossRecorder, NeedsGraph
 from lightning_sgd._capture.output_gradients import OutputGradients
-from lightning_sgd._inputs._errors import deliberate
-from lightning_sgd.functional.sampling._segments import ratio
+from lightning_sgd._inputs.errors import deliberate
 from lightning_sgd.functional.sampling.sample_scores import parameter_gradient_score
+from lightning_sgd.functional.sampling.segments import ratio
 
 
 class StepScores:

@@ -31,7 +31,7 @@ from lightning_sgd._capture.owners import SEVERAL, TensorTable, by_position, con
 from lightning_sgd._capture.rules import RESHAPES, dims_of, is_elementwise, name_of, operands_of
 from lightning_sgd._capture.torch_internals import base_of, is_transformed
 from lightning_sgd._capture.tracer import OwnerTracer
-from lightning_sgd.functional.sampling._loss_elements import nonzero_or_kept
+from lightning_sgd.functional.sampling.loss_elements import nonzero_or_kept
 
 _SUMS = frozenset({"sum", "mean", "count_nonzero"})
 _PAIRWISE = frozenset({"matmul", "mm", "einsum", "cdist"})

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin
 
 import numpy as np
 
-from lightning_sgd._inputs._errors import deliberate
+from lightning_sgd._inputs.errors import deliberate
 from lightning_sgd._inputs.spelling import suggestion
 
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ from lightning.pytorch.accelerators import Accelerator
 from lightning.pytorch.strategies import DDPStrategy, Strategy, StrategyRegistry
 from packaging.version import Version
 
-from lightning_sgd._inputs._errors import deliberate
+from lightning_sgd._inputs.errors import deliberate
 from lightning_sgd._inputs.validation import warn_no_effect
 from lightning_sgd._lightning.imports import when_imported
 from lightning_sgd._lightning.namespaces import (

@@ -10,7 +10,7 @@ from weakref import WeakValueDictionary
 
 import lightning
 
-from lightning_sgd._inputs._errors import deliberate
+from lightning_sgd._inputs.errors import deliberate
 
 
 class MissingTargetError(RuntimeError):

@@ -32,7 +32,7 @@ from lightning_sgd.callbacks._monitoring.recorders.gradient_norms import Gradien
 from lightning_sgd.callbacks._monitoring.recorders.gradient_window import GradientWindow
 from lightning_sgd.callbacks._monitoring.recorders.noise_recorder import NoiseRecorder
 from lightning_sgd.callbacks._monitoring.schedule import Schedule
-from lightning_sgd.callbacks._training._renamed_keys import RenamedKeys
+from lightning_sgd.callbacks._renamed_keys import RenamedKeys
 from lightning_sgd.callbacks.batch_size_doubling.batch_size_doubling import BatchSizeDoubling
 from lightning_sgd.callbacks.byzantine_monitor import ByzantineMonitor
 from lightning_sgd.callbacks.communication_monitor.communication_monitor import CommunicationMonitor
@@ -59,7 +59,7 @@ from lightning_sgd.functional.distributed.local_sgd import PeriodSchedule
 from lightning_sgd.functional.distributed.traffic import PeakBytes
 from lightning_sgd.functional.noise.spikes import NormHistory
 from lightning_sgd.functional.robust.rejections import DEVIATIONS, RejectionTally
-from lightning_sgd.functional.sampling._relative_losses import RunningLoss
+from lightning_sgd.functional.sampling.relative_losses import RunningLoss
 from lightning_sgd.strategies import (
     ElasticLocalSGDStrategy,
     GossipPGAStrategy,

@@ -110,8 +110,29 @@ MOVED: dict[str, object] = {
 """By the path that pickles hold, relative to ``lightning_sgd``. Programs must not import from these paths."""
 
 
+MOVED_MODULES = {
+    "_run._message": "_run.message",
+    "_tensors._rendezvous": "_tensors.rendezvous",
+    "callbacks._monitoring.recorders._example_source": "callbacks._monitoring.recorders.example_source",
+    "callbacks._training._renamed_keys": "callbacks._renamed_keys",
+    "functional.noise._example_blocks": "functional.noise.example_blocks",
+    "functional.sampling._batch_factors": "functional.sampling.batch_factors",
+    "functional.sampling._loss_elements": "functional.sampling.loss_elements",
+    "functional.sampling._relative_losses": "functional.sampling.relative_losses",
+    "optimizers._anchor_check": "optimizers.anchor_check",
+    "optimizers._stages": "optimizers.stages",
+    "optimizers._tensors": "optimizers.tensors",
+    "optimizers._versions": "optimizers.versions",
+}
+"""Likewise, the modules that have moved with all their classes."""
+
+
 def register_moved_classes() -> None:
-    """Put each class of the table where the unpickler looks for it."""
+    """Put each class of the tables where the unpickler looks for it."""
+    for path, new_path in MOVED_MODULES.items():
+        name = f"lightning_sgd.{path}"
+        _import_or_create(name.rpartition(".")[0])
+        sys.modules[name] = import_module(f"lightning_sgd.{new_path}")
     for path, target in MOVED.items():
         module, _, name = f"lightning_sgd.{path}".rpartition(".")
         setattr(_import_or_create(module), name, target)

@@ -14,7 +14,7 @@ from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._system.files import atomic_path
-from lightning_sgd._tensors._rendezvous import collective
+from lightning_sgd._tensors.rendezvous import collective
 
 FILE_LOGGERS = CSVLogger, TensorBoardLogger
 """The loggers whose ``log_dir`` belongs to one run."""

@@ -16,9 +16,9 @@ from torch.optim.lr_scheduler import SequentialLR
 
 from lightning_sgd._inputs.validation import expect
 from lightning_sgd._lightning.namespaces import STANDALONE, is_standalone
-from lightning_sgd._run._message import WIDTH, is_verbose
 from lightning_sgd._run.checks import check_folders
 from lightning_sgd._run.length import num_training_epochs, num_training_steps, steps_per_batch
+from lightning_sgd._run.message import WIDTH, is_verbose
 from lightning_sgd._run.protocols import (
     BeginsLater,
     HasReplicas,

@@ -12,10 +12,10 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.utilities import rank_zero_info
 
 from lightning_sgd._inputs.validation import warn_at_user_line
-from lightning_sgd._run._message import MessageLike
 from lightning_sgd._run.finding import Finding, by_severity, full_text
 from lightning_sgd._run.instances import Instance, numbered_key
 from lightning_sgd._run.log import keep_metrics
+from lightning_sgd._run.message import MessageLike
 from lightning_sgd._run.rank_findings import merged
 from lightning_sgd._run.record import Record
 from lightning_sgd._run.run import Run

@@ -18,7 +18,11 @@ from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd._lightning.bases import TrainerDDPStrategy
 from lightning_sgd._lightning.fit_watcher import FitWatcher
 from lightning_sgd._lightning.patches import Patches
-from lightning_sgd._run._message import (
+from lightning_sgd._run.earlier_results import EarlierResults
+from lightning_sgd._run.failure import Deadline, print_on_any_rank, sigterm_postponed
+from lightning_sgd._run.finding import Finding, capitalized, full_text, sentences
+from lightning_sgd._run.folders import findings_folders, is_remote
+from lightning_sgd._run.message import (
     Message,
     MessageLike,
     advice_lines,
@@ -26,10 +30,6 @@ from lightning_sgd._run._message import (
     is_verbose,
     start_line,
 )
-from lightning_sgd._run.earlier_results import EarlierResults
-from lightning_sgd._run.failure import Deadline, print_on_any_rank, sigterm_postponed
-from lightning_sgd._run.finding import Finding, capitalized, full_text, sentences
-from lightning_sgd._run.folders import findings_folders, is_remote
 from lightning_sgd._run.rank_findings import leave_findings, left_findings
 from lightning_sgd._run.record import Record, Status
 from lightning_sgd._run.trackers import Tracker

@@ -12,8 +12,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from lightning_sgd._inputs._errors import deliberate
-from lightning_sgd._tensors._rendezvous import collective
+from lightning_sgd._inputs.errors import deliberate
+from lightning_sgd._tensors.rendezvous import collective
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

@@ -10,7 +10,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from lightning_sgd._inputs._errors import deliberate, foreign_code, is_out_of_memory
+from lightning_sgd._inputs.errors import deliberate, foreign_code, is_out_of_memory
 from lightning_sgd._tensors.batches import LABELS, MAIN_INPUTS, Place, children, value_at
 from lightning_sgd._tensors.samples import take_rows
 

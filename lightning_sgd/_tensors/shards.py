@@ -9,8 +9,8 @@ from weakref import ref
 import torch
 from torch import Tensor, nn
 
-from lightning_sgd._inputs._errors import deliberate
-from lightning_sgd._tensors._rendezvous import collective
+from lightning_sgd._inputs.errors import deliberate
+from lightning_sgd._tensors.rendezvous import collective
 
 USE_FSDP2 = (
     "Use FSDP2, `ModelParallelStrategy` with `fully_shard` in `configure_model`, or a strategy that replicates "

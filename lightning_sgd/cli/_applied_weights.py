@@ -12,13 +12,13 @@ import torch
 from torch import Tensor
 
 from lightning_sgd.functional.precision import accumulation_dtype
-from lightning_sgd.functional.spectra._quantization import (
+from lightning_sgd.functional.spectra.lora import FACTOR
+from lightning_sgd.functional.spectra.quantization import (
     SCALE,
     dequantize,
     is_quantized,
     is_weight_scale,
 )
-from lightning_sgd.functional.spectra.lora import FACTOR
 
 _PARAMETRIZED = re.compile(r"((?:.*\.)?)parametrizations\.([^.]+)\.(original\w*|\d+\..+)")
 _MASK = re.compile(r"(^|[._])mask$")

@@ -10,7 +10,7 @@ from typing import Any
 import jsonargparse
 import yaml
 
-from lightning_sgd._inputs._yaml import expanded_size
+from lightning_sgd._inputs.yaml import expanded_size
 
 MAX_VALUES = 100_000
 """Maximum number of values in a document after alias expansion."""

@@ -13,7 +13,7 @@ from typing import Any
 from lightning.fabric.utilities import seed
 from lightning.pytorch.utilities import rank_zero
 
-from lightning_sgd._run._message import LOGGER
+from lightning_sgd._run.message import LOGGER
 from lightning_sgd._run.preflight import HEADING
 from lightning_sgd._system.terminal import speak_to_any_terminal
 

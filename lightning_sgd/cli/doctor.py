@@ -253,7 +253,7 @@ def _about_loader(built: CommandLine) -> Diagnosis:
     from lightning.pytorch.utilities.combined_loader import CombinedLoader
 
     from lightning_sgd.callbacks import PrioritySampling
-    from lightning_sgd.data._sample_orders import saves_position, why_not_indexed
+    from lightning_sgd.data.sample_orders import saves_position, why_not_indexed
 
     source = built.datamodule or built.model
     try:

@@ -11,8 +11,8 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, expect_one_of, warn_no_effect
-from lightning_sgd.data._resumable_module import ResumableDataModule
 from lightning_sgd.data.resumable import ResumableDataLoader
+from lightning_sgd.data.resumable_module import ResumableDataModule
 from lightning_sgd.functional.partition import partition_by_label
 
 Batch: TypeAlias = tuple[Tensor, Tensor] | dict[str, Tensor]

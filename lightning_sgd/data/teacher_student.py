@@ -16,8 +16,8 @@ from lightning_sgd._inputs.validation import (
     expect_whole,
     is_finite_at_least,
 )
-from lightning_sgd.data._resumable_module import ResumableDataModule
 from lightning_sgd.data.resumable import ResumableDataLoader
+from lightning_sgd.data.resumable_module import ResumableDataModule
 from lightning_sgd.functional.teacher_student.initialization import make_teacher
 from lightning_sgd.functional.teacher_student.population_loss import Activation, teacher_output
 

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, one_hot, pad, softplus
 
-from lightning_sgd._inputs._errors import deliberate
+from lightning_sgd._inputs.errors import deliberate
 from lightning_sgd._inputs.validation import expect, warn_at_user_line
 from lightning_sgd._tensors.batches import IGNORE_INDEX, BatchPlaces, value_at
 from lightning_sgd._tensors.model_calls import is_encoder_decoder

@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from lightning_sgd._inputs.validation import expect, warn_outside_intended_use
-from lightning_sgd.optimizers._overrides import restore
+from lightning_sgd.optimizers.overrides import restore
 
 
 class PlannedLR(LRScheduler):

@@ -11,8 +11,8 @@ from torch import Tensor, nn
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd.functional.precision import accumulation_dtype
-from lightning_sgd.functional.spectra._quantization import dequantize
 from lightning_sgd.functional.spectra.experts import as_matrices
+from lightning_sgd.functional.spectra.quantization import dequantize
 from lightning_sgd.functional.spectra.spectral_stats import Measure, SpectralMeasures, StatsMethod
 from lightning_sgd.functional.spectra.weight_matrices import (
     search_matrices,

@@ -13,7 +13,7 @@ from torchmetrics.classification import MulticlassAccuracy
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, expect_one_of
-from lightning_sgd.data._hyperparameters import DistinctHyperparameters
+from lightning_sgd.data.hyperparameters import DistinctHyperparameters
 
 Batch: TypeAlias = Sequence[Tensor] | dict[str, Tensor]
 NUM_CLASSES = 10

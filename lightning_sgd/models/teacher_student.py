@@ -15,7 +15,7 @@ from lightning_sgd._inputs.validation import (
     expect_whole,
     warn_no_effect,
 )
-from lightning_sgd.data._hyperparameters import DistinctHyperparameters
+from lightning_sgd.data.hyperparameters import DistinctHyperparameters
 from lightning_sgd.data.teacher_student import Batch, TeacherStudentData
 from lightning_sgd.functional.teacher_student.initialization import (
     Init,

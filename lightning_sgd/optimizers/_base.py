@@ -23,9 +23,9 @@ from lightning_sgd._inputs.validation import (
     warn_no_effect,
 )
 from lightning_sgd.optimizers._foreign_states import Relative, translate
-from lightning_sgd.optimizers._frozen import drop_stale_gradients, note_applied_gradients
 from lightning_sgd.optimizers._shards import placed_like
-from lightning_sgd.optimizers._tensors import TensorType, refuse_complex, refuse_sparse
+from lightning_sgd.optimizers.frozen import drop_stale_gradients, note_applied_gradients
+from lightning_sgd.optimizers.tensors import TensorType, refuse_complex, refuse_sparse
 
 ParamGroup: TypeAlias = dict[str, Any]
 

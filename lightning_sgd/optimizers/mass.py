@@ -32,7 +32,7 @@ from lightning_sgd.functional.optim.mass import (
 from lightning_sgd.functional.optim.mass_theory import mass_hyperparameters
 from lightning_sgd.optimizers._base import GroupwiseOptimizer, Kernels, ParamGroup, lr_on
 from lightning_sgd.optimizers._foreign_states import Relative, sgd_relative
-from lightning_sgd.optimizers._tensors import refuse_sharded, tensors_by_type
+from lightning_sgd.optimizers.tensors import refuse_sharded, tensors_by_type
 
 
 def _coefficients(group: ParamGroup) -> MaSSCoefficients:

@@ -35,7 +35,7 @@ from lightning_sgd.optimizers._base import (
     lr_on,
 )
 from lightning_sgd.optimizers._shards import global_squared_norms, is_any_cut
-from lightning_sgd.optimizers._tensors import (
+from lightning_sgd.optimizers.tensors import (
     TensorType,
     refuse_flattened,
     restore_scalar_states,

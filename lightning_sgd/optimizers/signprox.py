@@ -33,7 +33,7 @@ from lightning_sgd.functional.optim.signprox import (
 )
 from lightning_sgd.optimizers._base import GroupwiseOptimizer, Kernels, ParamGroup, lr_on
 from lightning_sgd.optimizers._foreign_states import Relative, sgd_relative
-from lightning_sgd.optimizers._tensors import refuse_flattened, refuse_sharded, tensors_by_type
+from lightning_sgd.optimizers.tensors import refuse_flattened, refuse_sharded, tensors_by_type
 
 _KERNELS = Kernels(signprox_for_loop_, signprox_foreach_, signprox_fused_, fused_signprox_works)
 _PORTION = 2**16

@@ -21,8 +21,8 @@ from lightning_sgd.functional.optim.momentum_steps import (
 from lightning_sgd.functional.optim.tra import InnerDecay
 from lightning_sgd.optimizers._base import Kernels, ParamGroup, check_betas
 from lightning_sgd.optimizers._foreign_states import adam_relative, sgd_relative
-from lightning_sgd.optimizers._stages import Portion, StagedOptimizer
-from lightning_sgd.optimizers._tensors import TensorType
+from lightning_sgd.optimizers.stages import Portion, StagedOptimizer
+from lightning_sgd.optimizers.tensors import TensorType
 
 _SGD_KERNELS = Kernels(sgd_for_loop_, sgd_foreach_, sgd_fused_, fused_sgd_works)
 _ADAM_KERNELS = Kernels(adam_for_loop_, adam_foreach_, adam_fused_, fused_adam_works)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import yaml
 
-from lightning_sgd._inputs._yaml import expanded_size
+from lightning_sgd._inputs.yaml import expanded_size
 from lightning_sgd._system.masking import mask_settings
 from lightning_sgd._system.run_files import CONFIG, NUMBERED_CONFIG, config_number
 from lightning_sgd.report.files import ReportError, read_text

@@ -17,9 +17,9 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import InputError, expect, expect_whole, is_finite_at_least
 from lightning_sgd.aggregation import LabelFlip
-from lightning_sgd.data._resumable_module import ResumableDataModule
 from lightning_sgd.data.digits import Batch, DigitsDataset, ImagesInMemory
 from lightning_sgd.data.resumable import ResumableDataLoader
+from lightning_sgd.data.resumable_module import ResumableDataModule
 from lightning_sgd.study.idx import DEBIAN_FOLDER, read_split
 
 NUM_FOLDS = 20

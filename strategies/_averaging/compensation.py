@@ -21,7 +21,7 @@ from lightning_sgd._inputs.validation import warn_no_effect
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors.devices import to_host
 from lightning_sgd.functional.distributed.lr_compensation import products, sample, shortening
-from lightning_sgd.optimizers._overrides import override, restore
+from lightning_sgd.optimizers.overrides import override, restore
 from lightning_sgd.strategies._averaging.displacement import SampledDisplacement
 
 WEIGHT = 0.1

@@ -21,7 +21,7 @@ from lightning_sgd.functional.distributed.drift_correction import (
     pack_gradient,
 )
 from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers
-from lightning_sgd.optimizers._versions import Version
+from lightning_sgd.optimizers.versions import Version
 from lightning_sgd.strategies._comm.collectives import Purpose
 from lightning_sgd.strategies._comm.replica_groups import Counterparts
 from lightning_sgd.strategies._core.step import Phase, Step

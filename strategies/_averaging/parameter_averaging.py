@@ -21,8 +21,8 @@ from lightning_sgd._inputs.validation import (
 )
 from lightning_sgd._lightning.loops import skips_backward
 from lightning_sgd._planning.round_costs import MAX_PRODUCT, MIN_REPLICAS, advised_periods
-from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding
+from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd.callbacks._monitoring.batch_norms import batch_norms
 from lightning_sgd.functional.distributed.local_sgd import PeriodSchedule
 from lightning_sgd.functional.distributed.outer_optimizer import (

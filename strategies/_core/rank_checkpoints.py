@@ -23,7 +23,7 @@ from lightning_sgd._run.checkpoint_checks import is_download
 from lightning_sgd._run.checks import expect_distributed_target
 from lightning_sgd._run.manifest import Manifest, is_distributed
 from lightning_sgd._run.random_states import PendingRandomStates, random_states
-from lightning_sgd.data._epoch_position import EpochPosition, write_states
+from lightning_sgd.data.epoch_position import EpochPosition, write_states
 from lightning_sgd.strategies._checkpoints import contents
 from lightning_sgd.strategies._checkpoints.contents import KEY, Checkpoint, Layout
 from lightning_sgd.strategies._checkpoints.edits import (

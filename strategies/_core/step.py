@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 
 from lightning_sgd._lightning.patches import Patches, require
 from lightning_sgd._lightning.plugins import AFTER_CLOSURE_HOOK
-from lightning_sgd.optimizers._frozen import drop_stale_gradients, note_applied_gradients
+from lightning_sgd.optimizers.frozen import drop_stale_gradients, note_applied_gradients
 from lightning_sgd.strategies._comm.failures import ExchangeError
 from lightning_sgd.strategies._core.method import Family
 from lightning_sgd.strategies._guards.gradient_hooks import LocalGradientCheck

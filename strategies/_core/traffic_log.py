@@ -13,9 +13,9 @@ from torch.nn import Module
 from torch.nn.parameter import is_lazy
 
 from lightning_sgd._lightning.loops import num_stepped_batches
-from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding
 from lightning_sgd._run.log import log_metrics, logger_names
+from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd._run.run import Run
 from lightning_sgd.functional.distributed.traffic import (
     Traffic,

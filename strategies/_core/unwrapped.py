@@ -26,9 +26,9 @@ from lightning_sgd._lightning.launchers import (
 from lightning_sgd._lightning.model_parallel import materialize
 from lightning_sgd._lightning.modules import attached_trainer
 from lightning_sgd._lightning.plugins import keep_batchnorm
-from lightning_sgd._run._message import MessageLike
 from lightning_sgd._run.checks import check_data_loader, check_folders
 from lightning_sgd._run.finding import Finding
+from lightning_sgd._run.message import MessageLike
 from lightning_sgd._run.preflight import preflight
 from lightning_sgd._run.protocols import StepGroup
 from lightning_sgd._run.reporter import HasFindings, Reporter

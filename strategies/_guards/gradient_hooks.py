@@ -15,7 +15,7 @@ from torch.overrides import TorchFunctionMode
 
 from lightning_sgd._inputs.validation import LIBRARIES, warn_at_user_line
 from lightning_sgd._lightning.namespaces import KNOWN_PACKAGES
-from lightning_sgd.optimizers._versions import Version
+from lightning_sgd.optimizers.versions import Version
 
 if TYPE_CHECKING:
     from types import FrameType

@@ -22,7 +22,7 @@ from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors.batches import clone_batch, leaves
 from lightning_sgd._tensors.samples import has_plain_batches, loader_batch_size, worker_settings
-from lightning_sgd.data._sample_orders import saves_position, why_not_indexed
+from lightning_sgd.data.sample_orders import saves_position, why_not_indexed
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

@@ -25,8 +25,8 @@ from lightning_sgd._inputs.validation import (
     warn_no_effect,
     warn_outside_intended_use,
 )
-from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding
+from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd._run.protocols import StepGroup
 from lightning_sgd._system.terminal import printable
 from lightning_sgd.aggregation import Aggregator, Attack, Mimic

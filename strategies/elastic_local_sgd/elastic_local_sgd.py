@@ -29,9 +29,9 @@ from lightning_sgd._lightning.modules import attached_trainer
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._lightning.patches import Patches
 from lightning_sgd._lightning.signals import EXIT_CODE, sigterm_exception
-from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.finding import Finding
 from lightning_sgd._run.log import logger_names
+from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd._tensors.batches import tensors_in
 from lightning_sgd.functional.distributed.outer_optimizer import MakeOptimizer, OuterOptimizerName
 from lightning_sgd.functional.distributed.quantization import Compression

@@ -23,8 +23,8 @@ from lightning_sgd._lightning.checkpoints import dump_checkpoint, restore_plugin
 from lightning_sgd._lightning.namespaces import is_instance
 from lightning_sgd._run.protocols import MeasuresAtIntervals
 from lightning_sgd._tensors.shards import local_part
-from lightning_sgd.data._sample_orders import saves_position
 from lightning_sgd.data.resumable import ResumableDataLoader
+from lightning_sgd.data.sample_orders import saves_position
 from lightning_sgd.strategies._checkpoints.leaves import Place, leaf_at
 from lightning_sgd.strategies._comm.objects import UnreadableError, from_bytes
 from lightning_sgd.strategies._weights.parameters import copy_all_

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, expect_one_of, expect_whole
-from lightning_sgd._run._message import MessageLike, detail
+from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd.functional.distributed.outer_optimizer import (
     MakeOptimizer,
     describe_outer_step,

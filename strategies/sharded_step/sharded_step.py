@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import Words, expect, expect_switch
 from lightning_sgd._lightning.namespaces import is_instance
-from lightning_sgd._run._message import MessageLike, detail
+from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._core.step import Phase
 from lightning_sgd.strategies._core.unwrapped import InitialWeights, StartMethod

@@ -23,7 +23,7 @@ from support.training import trainer
 from torch.utils.data import DataLoader
 
 import lightning_sgd
-from lightning_sgd._tensors._rendezvous import ACTIVE
+from lightning_sgd._tensors.rendezvous import ACTIVE
 from lightning_sgd.callbacks.communication_monitor.advice import measure_links
 from lightning_sgd.cli import main
 

@@ -24,7 +24,7 @@ from support.watching import assert_equal
 from torch.utils.data import DataLoader, TensorDataset
 
 import lightning_sgd as sgd
-from lightning_sgd._tensors import _rendezvous
+from lightning_sgd._tensors import rendezvous
 
 pytestmark = pytest.mark.ranks
 NUM_FAULTS = int(os.environ.get("NUM_FAULTS", "3"))
@@ -154,7 +154,7 @@ class Late(Callback):
 
     def on_train_batch_start(self, trainer, *_):
         if (trainer.global_rank, trainer.global_step) == (self.rank, 3):
-            _rendezvous._store().wait([self.monitor._guard.rendezvous._key])
+            rendezvous._store().wait([self.monitor._guard.rendezvous._key])
 
 
 def race(folder, rank):
@@ -185,9 +185,9 @@ def test_a_rank_may_fail_before_or_after_another_has_begun_to_wait(tmp_path):
 def requests(folder, rank):
     found = []
     for strategy in (DDPStrategy, FSDP2):
-        store = mock.Mock(wraps=_rendezvous._store())
+        store = mock.Mock(wraps=rendezvous._store())
         monitors = [noise(every_n_steps=50), tail(every_n_steps=50)]
-        with torchrun(rank, 2), mock.patch.object(_rendezvous, "_store", lambda store=store: store):
+        with torchrun(rank, 2), mock.patch.object(rendezvous, "_store", lambda store=store: store):
             fit(folder, strategy, monitors, steps=150)
         found.append(([call[0] for call in store.method_calls], [x.times for x in monitors]))
     return found

@@ -199,7 +199,7 @@ def test_a_single_step_equals_one_backward_pass_per_example(name):
 
 
 def test_blocks_of_wide_layers_are_unbiased(monkeypatch):
-    monkeypatch.setattr("lightning_sgd.functional.noise._example_blocks._MAX_ROWS", 20)
+    monkeypatch.setattr("lightning_sgd.functional.noise.example_blocks._MAX_ROWS", 20)
     torch.manual_seed(0)
     net = nn.Sequential(nn.Embedding(30, 40), nn.LayerNorm(40), nn.Linear(40, 50))
     module, batch = Counted(net, squares), (torch.randint(30, (8, 5)), 2 + torch.randn(8))

@@ -19,8 +19,8 @@ from support.training import Regression
 import lightning_sgd
 from lightning_sgd._planning import round_costs
 from lightning_sgd._planning.plans import Training, choose_plan, measured_inputs, with_rounds
-from lightning_sgd._run._message import closing_lines
 from lightning_sgd._run.finding import full_text
+from lightning_sgd._run.message import closing_lines
 from lightning_sgd.callbacks.communication_monitor.advice import _after_ddp
 from lightning_sgd.cli.plan_text import to_yaml
 from lightning_sgd.strategies._core.payload import Payload

@@ -31,7 +31,7 @@ HOMONYMS = {
 
 NO_PATCHES = {
     "lightning_sgd/_migration/moved_classes.py": "adds the paths of stored pickles to our own modules",
-    "lightning_sgd/_inputs/_errors.py": "marks exceptions with an attribute of our own",
+    "lightning_sgd/_inputs/errors.py": "marks exceptions with an attribute of our own",
     "callbacks/_monitoring/extra_batches.py:_replaced": "swaps parameters",
     "callbacks/_monitoring/_guard.py:guard_hooks": "decorates the hooks of our own monitors",
     "callbacks/weight_rescaling/normalized_layers.py": "marks tensors with an attribute of our own",

@@ -19,7 +19,7 @@ from lightning_sgd import (
     WarmupCosineLR,
     WeightRescaling,
 )
-from lightning_sgd.optimizers._overrides import override, restore
+from lightning_sgd.optimizers.overrides import override, restore
 
 
 def in_torch(lr, warmup_steps, total_steps, final_fraction):

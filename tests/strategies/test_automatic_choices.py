@@ -19,8 +19,8 @@ from lightning_sgd import (
     NovoGrad,
     OverlapLocalSGDStrategy,
 )
-from lightning_sgd._run._message import advice_lines
 from lightning_sgd._run.finding import full_text
+from lightning_sgd._run.message import advice_lines
 from lightning_sgd.strategies._averaging.compensation import ScaledStep
 from lightning_sgd.strategies._checkpoints.contents import KEY, with_ranks
 

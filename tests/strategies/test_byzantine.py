@@ -106,7 +106,7 @@ def test_the_trainer_finds_it_by_name(name):
 def test_it_says_what_it_does():
     strategy = byzantine("nnm+krum", 2, worker_momentum=0.9, audit_every=5,
                          attack=SignFlip(), byzantine_ranks=[1, 0])  # fmt: skip
-    assert strategy.describe() == (
+    assert str(strategy.describe()) == (
         "combined with momentum 0.9 by NNM() + Krum(num_byzantine=2), audited every 5 steps, "
         "simulated attack by [1, 0]"
     )

@@ -31,7 +31,7 @@ from lightning_sgd import (
     ShardedStepStrategy,
     StochasticSignStrategy,
 )
-from lightning_sgd.optimizers._overrides import override, restore, scheduled_lrs
+from lightning_sgd.optimizers.overrides import override, restore, scheduled_lrs
 from lightning_sgd.strategies._core import foreign_steps
 from lightning_sgd.strategies._stopping import preemption
 

@@ -17,7 +17,7 @@ from benchmarks._shared import argument_parser, publish
 from benchmarks.netlab.launch import node_command, run_nodes
 from benchmarks.netlab.network import Network, running, why_not
 from lightning_sgd._planning.plans import Training, choose_plan
-from lightning_sgd.cli.plan_inputs import read_training
+from lightning_sgd.cli.plan import read_training
 from lightning_sgd.study.summary import as_markdown
 
 Run: TypeAlias = dict[str, Any]

@@ -14,15 +14,15 @@ from lightning.pytorch import Trainer
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lightning_sgd._run._message import MessageLike, detail
-from lightning_sgd._tensors._rendezvous import reduce_step
+from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd._tensors.distributed import reduce_max
+from lightning_sgd._tensors.rendezvous import reduce_step
 from lightning_sgd.callbacks._monitoring.recorders.recorder import ModuleIndex, flat_gradient
 from lightning_sgd.callbacks._monitoring.recorders.taps import Taps
 from lightning_sgd.functional.distributed.skew import num_copies
-from lightning_sgd.functional.noise._sparse import count_sketch
 from lightning_sgd.functional.noise.gradient_sample import flattened, num_reals
+from lightning_sgd.functional.noise.sparse import count_sketch
 from lightning_sgd.functional.noise.step_noise import (
     batch_terms,
     stride_for,

@@ -13,8 +13,8 @@ from lightning.pytorch import Trainer
 from torch import Tensor
 from torch._utils import _flatten_dense_tensors
 
-from lightning_sgd._tensors._rendezvous import reduce_step
 from lightning_sgd._tensors.distributed import gather
+from lightning_sgd._tensors.rendezvous import reduce_step
 from lightning_sgd._tensors.shards import is_sharded, slice_of
 from lightning_sgd.callbacks._monitoring.recorders.optimizer_reader import (
     OptimizerReader,

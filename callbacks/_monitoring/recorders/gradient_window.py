@@ -21,8 +21,8 @@ from lightning_sgd.callbacks._monitoring.recorders.recorder import (
     flat_gradient,
     trained_by,
 )
-from lightning_sgd.functional.noise._sparse import select_entries
 from lightning_sgd.functional.noise.gradient_sample import GradientSample, num_reals
+from lightning_sgd.functional.noise.sparse import select_entries
 from lightning_sgd.functional.noise.step_noise import noisy_columns, stride_for, strided
 
 NUM_STEPS = 64

@@ -12,8 +12,8 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
-from lightning_sgd._run._message import MessageLike
 from lightning_sgd._run.length import num_training_steps
+from lightning_sgd._run.message import MessageLike
 from lightning_sgd._tensors.distributed import reduce_max, reduce_sum
 from lightning_sgd._tensors.shards import local_part
 from lightning_sgd.callbacks._monitoring.extra_batches import can_draw, draws_from_all_rows
@@ -25,7 +25,7 @@ from lightning_sgd.callbacks._monitoring.recorders._batch_sources import (
     Successive,
     momentum_of,
 )
-from lightning_sgd.callbacks._monitoring.recorders._example_source import Examples
+from lightning_sgd.callbacks._monitoring.recorders.example_source import Examples
 from lightning_sgd.callbacks._monitoring.recorders.recorder import (
     ModuleIndex,
     NoiseEstimate,

@@ -12,7 +12,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
-from lightning_sgd._run._message import MessageLike
+from lightning_sgd._run.message import MessageLike
 from lightning_sgd._tensors.samples import batch_size_of
 from lightning_sgd._tensors.shards import is_fsdp_unit, local_part
 from lightning_sgd.callbacks._monitoring.budget import Sizes

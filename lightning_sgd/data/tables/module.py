@@ -22,12 +22,12 @@ from lightning_sgd._inputs.validation import (
     warn_at_user_line,
     warn_no_effect,
 )
-from lightning_sgd._run._message import MessageLike, detail
 from lightning_sgd._run.instances import Instance
+from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd._run.run import Run
 from lightning_sgd._system.files import expand_home
-from lightning_sgd.data._resumable_module import ResumableDataModule
 from lightning_sgd.data.resumable import ResumableDataLoader
+from lightning_sgd.data.resumable_module import ResumableDataModule
 from lightning_sgd.data.tables.batches import Batch, TableGroups, TableRows, as_it_is
 from lightning_sgd.data.tables.columns import FEW_VALUES, Table
 from lightning_sgd.data.tables.fitted import TableCoding

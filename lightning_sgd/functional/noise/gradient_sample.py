@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from lightning_sgd.functional.noise._sparse import select_entries
+from lightning_sgd.functional.noise.sparse import select_entries
 
 
 @dataclass(frozen=True)

@@ -22,8 +22,8 @@ import torch
 from torch import Tensor
 from torch.nn.functional import embedding_bag
 
-from lightning_sgd.functional.noise._sparse import count_sketch
 from lightning_sgd.functional.noise.gradient_sample import Columns, flattened, num_reals, wide_dtype
+from lightning_sgd.functional.noise.sparse import count_sketch
 
 BLOCK = 16
 """Number of coordinates that go to one bucket."""

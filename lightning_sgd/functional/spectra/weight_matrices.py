@@ -18,7 +18,7 @@ from torch.nn.utils.prune import BasePruningMethod
 from torch.nn.utils.spectral_norm import SpectralNorm
 from torch.nn.utils.weight_norm import WeightNorm
 
-from lightning_sgd._inputs._errors import is_out_of_memory
+from lightning_sgd._inputs.errors import is_out_of_memory
 from lightning_sgd._inputs.validation import (
     Words,
     expect,
@@ -27,12 +27,6 @@ from lightning_sgd._inputs.validation import (
 )
 from lightning_sgd._tensors.shards import full_tensor, local_part
 from lightning_sgd.functional.layers import is_transposed_linear, plain_name
-from lightning_sgd.functional.spectra._quantization import (
-    SCALE,
-    dequantize,
-    is_quantized,
-    is_weight_scale,
-)
 from lightning_sgd.functional.spectra.experts import expert_suffixes, read_expert
 from lightning_sgd.functional.spectra.gram import normalize
 from lightning_sgd.functional.spectra.lora import (
@@ -41,6 +35,12 @@ from lightning_sgd.functional.spectra.lora import (
     describe_nonzero_start,
     pair_factors,
     product_core,
+)
+from lightning_sgd.functional.spectra.quantization import (
+    SCALE,
+    dequantize,
+    is_quantized,
+    is_weight_scale,
 )
 
 GATES = {

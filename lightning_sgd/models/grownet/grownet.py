@@ -23,7 +23,7 @@ from lightning_sgd._inputs.validation import (
 )
 from lightning_sgd._lightning.loops import should_update_logs
 from lightning_sgd._tensors.distributed import reduce_mean, reduce_sum
-from lightning_sgd.data._hyperparameters import DistinctHyperparameters
+from lightning_sgd.data.hyperparameters import DistinctHyperparameters
 from lightning_sgd.functional.boosting import (
     BinaryLogistic,
     BoostingLoss,

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from itertools import chain
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain, groupby
 from operator import is_
 from types import MappingProxyType
 from typing import Any, Literal, NamedTuple, TypeAlias
@@ -14,6 +14,7 @@ from torch.optim.optimizer import ParamsT, StateDict
 
 from lightning_sgd._inputs.arguments import plain_group
 from lightning_sgd._inputs.validation import (
+    Words,
     expect,
     expect_one_of,
     expect_whole,
@@ -21,7 +22,7 @@ from lightning_sgd._inputs.validation import (
     is_number,
     warn_no_effect,
 )
-from lightning_sgd._tensors.shards import USE_FSDP2
+from lightning_sgd._tensors.shards import USE_FSDP2, whole_shape
 from lightning_sgd.functional.optim.kernels import portions
 from lightning_sgd.functional.optim.momentum_steps import (
     fused_sgd_works,
@@ -38,12 +39,6 @@ from lightning_sgd.optimizers._base import (
 )
 from lightning_sgd.optimizers._foreign_states import sgd_relative
 from lightning_sgd.optimizers._shards import bucket_of
-from lightning_sgd.optimizers._tensors import (
-    refuse_flattened,
-    restore_wide_states,
-    scalar_dtype,
-    tensors_by_type,
-)
 from lightning_sgd.optimizers.ml_bfgs.block import (
     Block,
     CurvatureStats,
@@ -54,8 +49,13 @@ from lightning_sgd.optimizers.ml_bfgs.block import (
     shorten,
     turn,
 )
-from lightning_sgd.optimizers.ml_bfgs.blocks import Blocks, check_blocks, divide
 from lightning_sgd.optimizers.ml_bfgs.history import Slice
+from lightning_sgd.optimizers.tensors import (
+    refuse_flattened,
+    restore_wide_states,
+    scalar_dtype,
+    tensors_by_type,
+)
 
 Variant: TypeAlias = Literal["paper", "reference"]
 DirectionNorm: TypeAlias = Literal["unit", "graft"]
@@ -73,6 +73,10 @@ _AUTHORS_LR = 0.1
 """The learning rate of the authors' script, whose directions have norm 1."""
 
 _KERNELS = Kernels(sgd_for_loop_, sgd_foreach_, sgd_fused_, fused_sgd_works)
+BlockRule: TypeAlias = Literal["single", "layer", "auto"]
+Blocks: TypeAlias = BlockRule | list[list[str]]
+
+NUM_AUTO_BLOCKS = 8
 
 
 class _Built(NamedTuple):
@@ -437,3 +441,73 @@ def _divide(group: ParamGroup) -> list[list[Tensor]]:
                 by_type.setdefault(param.dtype, []).append(param)
         blocks += by_type.values()
     return blocks
+
+
+def check_blocks(blocks: Blocks, names: Sequence[str] | None) -> None:
+    """Raise unless ``blocks`` is a known rule or lists of existing parameter names."""
+    remedy = "Use 'single' for one block, or 'layer' for one block per layer."
+    if isinstance(blocks, str):
+        expect_one_of(blocks, BlockRule, "blocks", remedy)
+        return
+    fits = isinstance(blocks, (list, tuple)) and all(
+        isinstance(block, (list, tuple)) and all(isinstance(name, str) for name in block)
+        for block in blocks
+    )
+    expect(fits, "blocks", "a rule or lists of parameter names", blocks, remedy)
+    expect(
+        names is not None,
+        "params",
+        "named parameters when `blocks` lists names",
+        Words("parameters without names"),
+        "Pass `model.named_parameters()` instead of `model.parameters()`.",
+    )
+    listed = [name for block in blocks for name in block]
+    unknown = [name for name in listed if name not in (names or ())]
+    expect(not unknown, "blocks", f"names among {list(names or ())}", unknown, remedy)
+    expect(
+        len(set(listed)) == len(listed),
+        "blocks",
+        "free of duplicate names",
+        listed,
+        "Blocks must not overlap.",
+    )
+
+
+def divide(params: list[Tensor], names: Sequence[str] | None, blocks: Blocks) -> list[list[Tensor]]:
+    """Return the parameters of each block; those that a list of names leaves out are in none."""
+    if not isinstance(blocks, str):
+        by_name = dict(zip(names or (), params, strict=True))
+        return [[by_name[name] for name in block] for block in blocks if block]
+    if blocks == "single":
+        return [params] if params else []
+    layers = list(_layers(params, names))
+    return layers if blocks == "layer" else _joined(layers)
+
+
+def _layers(params: list[Tensor], names: Sequence[str] | None) -> Iterable[list[Tensor]]:
+    if names is not None:
+        owners = [name.rpartition(".")[0] for name in names]
+    else:
+        # Without names a matrix begins a layer, and the vectors after it, biases and norms, belong to it.
+        owners = []
+        current = 0
+        for param in params:
+            current += len(whole_shape(param)) > 1
+            owners.append(str(current))
+    for _, pairs in groupby(zip(owners, params, strict=True), key=lambda pair: pair[0]):
+        yield [param for _, param in pairs]
+
+
+def _joined(layers: list[list[Tensor]]) -> list[list[Tensor]]:
+    """Join neighbouring layers up to an eighth of all elements, or the size of the largest layer."""
+    sizes = [sum(whole_shape(param).numel() for param in layer) for layer in layers]
+    limit = max([sum(sizes) / NUM_AUTO_BLOCKS, *sizes])
+    joined: list[list[Tensor]] = []
+    current = 0
+    for layer, size in zip(layers, sizes, strict=True):
+        if not joined or current + size > limit:
+            joined.append([])
+            current = 0
+        joined[-1] += layer
+        current += size
+    return joined

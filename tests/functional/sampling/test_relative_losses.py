@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from scipy.signal import lfilter
 
-from lightning_sgd.functional.sampling._relative_losses import RunningLoss
+from lightning_sgd.functional.sampling.relative_losses import RunningLoss
 
 
 def relative(batches):

@@ -5,7 +5,7 @@ import pytest
 import torch
 from scipy import stats
 
-from lightning_sgd.functional.sampling._score_gap import (
+from lightning_sgd.functional.sampling.score_gap import (
     MIN_GAP,
     group_stands_out,
     hard_classes,

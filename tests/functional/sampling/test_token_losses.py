@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch.nn import functional
 
-from lightning_sgd.functional.sampling._loss_elements import RowLoss
+from lightning_sgd.functional.sampling.loss_elements import RowLoss
 
 
 @pytest.mark.parametrize("lengths", [[3, 3, 3], [5, 1, 3]])

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch.nn import functional
 
-from lightning_sgd.functional.sampling._weighted_batch_norm import batch_norm
+from lightning_sgd.functional.sampling.weighted_batch_norm import batch_norm
 
 COUNTS = torch.tensor([3, 1, 1, 2, 5])
 SETTINGS = {"momentum": 0.1, "eps": 1e-5}

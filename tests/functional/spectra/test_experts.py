@@ -9,6 +9,7 @@ from support.training import trainer
 from torch import nn
 
 from lightning_sgd import OutsideIntendedUseWarning, RankMonitor, WeightRank
+from lightning_sgd._run.finding import full_text
 from lightning_sgd.cli.errors import UsageError
 from lightning_sgd.cli.weights import inspect
 from lightning_sgd.functional.spectra.weight_matrices import find_weight_matrices
@@ -124,7 +125,9 @@ def test_the_finding_says_if_an_adapter_did_not_start_at_zero(tmp_path, start):
     monitor, module = RankMonitor(save_figure=False), Tuned(start)
     run = trainer(tmp_path, callbacks=[monitor])
     run.fit(module, torch.utils.data.DataLoader(torch.randn(16, 16), 4))
-    assert ("1 did not start at zero" in monitor.describe_end(run, module)) == (start == "pissa")
+    assert ("1 did not start at zero" in full_text(monitor.compute_findings(run, module))) == (
+        start == "pissa"
+    )
 
 
 def test_the_metric_and_inspect_warn_of_pissa(tmp_path, capsys):

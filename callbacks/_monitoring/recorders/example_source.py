@@ -14,7 +14,7 @@ from torch.autograd.function import BackwardCFunction
 from torch.autograd.graph import GradientEdge
 
 from lightning_sgd._capture.loss_graph import LossGraph, metadata_of
-from lightning_sgd._run._message import detail
+from lightning_sgd._run.message import detail
 from lightning_sgd._run.random_states import random_states_kept
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd._tensors.distributed import reduce_max
@@ -22,7 +22,7 @@ from lightning_sgd.callbacks._monitoring.recorders._batch_sources import Source
 from lightning_sgd.callbacks._monitoring.recorders.recorder import ModuleIndex
 from lightning_sgd.callbacks._monitoring.recorders.taps import Taps
 from lightning_sgd.functional.layers import is_linear
-from lightning_sgd.functional.noise._example_blocks import AffineBlock, random_block
+from lightning_sgd.functional.noise.example_blocks import AffineBlock, random_block
 from lightning_sgd.functional.noise.example_gradients import Block, num_groups
 from lightning_sgd.functional.noise.step_noise import group_terms
 

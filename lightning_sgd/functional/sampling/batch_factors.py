@@ -98,6 +98,7 @@ class Factor:
 
         Args:
             value: Of the factor, neither 0 nor infinite.
+            counts: Of this batch, whose inverses the factor may be.
             seems: Returns the hypothesis that this batch suggests by itself.
             divides: Whether it is the inverse of a number that divides a sum.
         """
@@ -284,6 +285,8 @@ def apparent_hypothesis(
     """Return what a factor seems to be in one batch: a constant, unless its inverse is a count.
 
     Args:
+        value: Of the factor.
+        counts: Of this batch, whose inverses the factor may be.
         sizes: Of the leading zero, one, … dimensions of the elements that it scales; empty unless they are a bare sum.
         is_division: Whether the step divides by its inverse.
     """
@@ -336,6 +339,7 @@ def unpadded_fractions(
 
     Args:
         targets: Number of each sample's elements that count, of shape (b,).
+        sizes: Number of each sample's elements with the padding, of shape (b,).
         lengths: Of the samples before they were collated, for each field in which they differ.
         history: Of this term, updated in place.
 
@@ -417,6 +421,7 @@ def must_check_padding(history: dict[str, Any], size: int, divides: bool) -> boo
     """Count a batch, and return whether it needs :func:`unpadded_fractions`, which waits for the device.
 
     Args:
+        history: Of a term, updated in place.
         size: Number of its elements per sample.
         divides: Whether the step divides by that number.
     """

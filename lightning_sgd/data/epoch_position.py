@@ -14,7 +14,8 @@ from lightning_sgd._lightning.fetching import Source, read_training_through, ste
 from lightning_sgd._lightning.loops import count_epoch_as_started, reloads_loaders
 from lightning_sgd._lightning.patches import Patches, assign, require
 from lightning_sgd._run.random_states import random_states_kept
-from lightning_sgd.data._sample_orders import (
+from lightning_sgd.data.resumable import ResumableDataLoader, continue_with
+from lightning_sgd.data.sample_orders import (
     Permutation,
     SampleOrder,
     State,
@@ -24,7 +25,6 @@ from lightning_sgd.data._sample_orders import (
     saves_position,
     why_not_indexed,
 )
-from lightning_sgd.data.resumable import ResumableDataLoader, continue_with
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

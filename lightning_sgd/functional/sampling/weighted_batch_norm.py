@@ -26,6 +26,12 @@ def batch_norm(
 
     Args:
         inputs: Of shape (b, channels, …).
+        running_mean: Of shape (channels,), updated in place.
+        running_var: Likewise.
+        weight: The scale of each channel.
+        bias: The shift of each channel.
+        momentum: The weight of this batch in the running statistics.
+        eps: Is added to the variance.
         row_weights: Positive, of shape (b,).
 
     Example:

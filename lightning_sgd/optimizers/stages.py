@@ -28,14 +28,14 @@ from lightning_sgd.functional.optim.tra import (
     pull_strength,
     regularized_gradients,
 )
-from lightning_sgd.optimizers._anchor_check import AnchorCheck
 from lightning_sgd.optimizers._base import (
     GroupwiseOptimizer,
     ParamGroup,
     lr_on,
     refuse_capture,
 )
-from lightning_sgd.optimizers._tensors import TensorType, tensors_by_type
+from lightning_sgd.optimizers.anchor_check import AnchorCheck
+from lightning_sgd.optimizers.tensors import TensorType, tensors_by_type
 
 
 class Portion(NamedTuple):
@@ -182,6 +182,8 @@ def check_stages(inner_steps: int, inner_lr_decay: InnerDecay, lambda_w: float |
     """Validate the stage settings, and warn about those that have no effect.
 
     Args:
+        inner_steps: Number of steps in a stage.
+        inner_lr_decay: How the learning rate falls within a stage.
         lambda_w: Strength, or ``None`` for the default.
     """
     is_count = isinstance(inner_steps, int) and is_whole(inner_steps, least=1)

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 from lightning_sgd._inputs.validation import warn_at_user_line
 from lightning_sgd._tensors.devices import sample_about
-from lightning_sgd.optimizers._versions import Version
+from lightning_sgd.optimizers.versions import Version
 
 NUM_TENSORS = 4
 """How many parameters are sampled."""

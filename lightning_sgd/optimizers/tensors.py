@@ -80,6 +80,8 @@ def tensors_by_type(
     share their memory.
 
     Args:
+        optimizer: The owner of the states.
+        group: One of its parameter groups.
         *state_names: Keys of per-parameter state tensors of the parameter's shape and dtype.
 
     Returns:

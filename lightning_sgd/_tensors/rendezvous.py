@@ -22,7 +22,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from lightning_sgd._inputs._errors import foreign_code
+from lightning_sgd._inputs.errors import foreign_code
 from lightning_sgd._tensors.process_groups import default_group, store_of
 
 LEASE_LENGTH = 100

@@ -9,7 +9,6 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from lightning_sgd.functional.sampling._segments import ratio, segment_sum
 from lightning_sgd.functional.sampling.sample_losses import (
     RULES,
     Arguments,
@@ -18,6 +17,7 @@ from lightning_sgd.functional.sampling.sample_losses import (
     sample_losses,
     sample_scores,
 )
+from lightning_sgd.functional.sampling.segments import ratio, segment_sum
 
 REDUCED_DIMS: dict[LossFunction, int | None] = {
     **dict.fromkeys(RULES),

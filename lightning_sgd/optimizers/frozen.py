@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lightning_sgd._inputs.validation import warn_at_user_line
-from lightning_sgd.optimizers._versions import Version
+from lightning_sgd.optimizers.versions import Version
 
 # Not an attribute of the optimizer, which may be anybody's and may be pickled.
 _APPLIED: WeakKeyDictionary[Optimizer, dict[Tensor, Version]] = WeakKeyDictionary()

@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 
 from lightning.pytorch import LightningDataModule
 
-from lightning_sgd.data._hyperparameters import DistinctHyperparameters
+from lightning_sgd.data.hyperparameters import DistinctHyperparameters
 from lightning_sgd.data.resumable import ResumableDataLoader
 
 T = TypeVar("T")

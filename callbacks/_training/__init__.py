@@ -1,1 +1,0 @@
-"""What callbacks that change training share."""
