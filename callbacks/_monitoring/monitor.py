@@ -104,6 +104,9 @@ class Monitor(TrainerCallback, ABC):
         self._guard = Guard(self)
         self._reporter = Reporter(self)
         self._measurements: dict[str, dict[int, float]] = {}
+        self._state_key: str | None = (
+            None  # during training, when Lightning asks for it in every hook
+        )
         self._num_bytes = 0.0
         self._last_keys: set[str] = set()
         self._last_values: dict[str, float] = {}
@@ -174,12 +177,13 @@ class Monitor(TrainerCallback, ABC):
     @property
     def state_key(self) -> str:
         """The name of this instance in a checkpoint."""
-        return make_state_key(self, **self._identity())
+        return self._state_key or make_state_key(self, **self._identity())
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         """Expect a checkpoint after this hook, for this stage only: ``trainer.test`` restores callbacks, too."""
         expect_supported(trainer, self)
         self._restored = False
+        self._state_key = None
         self._schedule.begin_stage()
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -199,6 +203,7 @@ class Monitor(TrainerCallback, ABC):
         """Make the first measurement, unless the run is resumed, and print the start message."""
         # After resuming, the next measurement may be far away, and EarlyStopping fails without a value.
         keep_metrics(trainer, self._reporter.under_own_keys(trainer, self._last_values))
+        self._state_key = make_state_key(self, **self._identity())
         self._schedule.start(trainer)
         hooks = "on_train_start", "on_train_epoch_start", "on_train_batch_start"
         is_first = self._takes_passes and self._schedule.last_count is None

@@ -113,12 +113,6 @@ class HardSampleMonitor(Monitor):
         self._capture: LossCapture | None = None
         self._has_trained = False
         self._has_warned = False
-        self._state_key = super().state_key  # once, because Lightning asks for it in every hook
-
-    @property
-    def state_key(self) -> str:
-        """The name of this instance in a checkpoint."""
-        return self._state_key
 
     @property
     def scores(self) -> Tensor:

@@ -267,9 +267,10 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "_measurements": _measurements,
         "_reporter": _reporter,
         "_schedule": _schedule,
+        "_state_key": None,
         "_warning": "",
     },
-    NoiseRecorder: {"_can_draw": _fixed_source},
+    NoiseRecorder: {"_can_draw": _fixed_source, "_waiting": lambda _: []},
     NormHistory: {"peaks": lambda _: {}},
     PrioritySampling: {"_automatic": lambda _: []},
     RankMonitor: {

@@ -99,7 +99,8 @@ def leaves(
     batch: Any, is_leaf: Callable[[Any], bool] = is_atomic, place: Place = ()
 ) -> Iterator[tuple[Place, Any]]:
     """Yield every leaf with its place; by default, columns and ``PackedSequence`` objects are leaves."""
-    items = {} if len(place) == _MAX_DEPTH or is_leaf(batch) else children(batch)
+    is_last = isinstance(batch, Tensor) or len(place) == _MAX_DEPTH or is_leaf(batch)
+    items = {} if is_last else children(batch)
     if not items:
         yield place, batch
     for name, item in items.items():

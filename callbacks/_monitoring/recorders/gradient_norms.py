@@ -19,6 +19,7 @@ from lightning_sgd._tensors.shards import is_sharded, slice_of
 from lightning_sgd.callbacks._monitoring.recorders.optimizer_reader import (
     OptimizerReader,
     ShortBatch,
+    scaled,
 )
 from lightning_sgd.callbacks._monitoring.recorders.recorder import flat_gradient, trained_by
 from lightning_sgd.callbacks._monitoring.zero_gradients import ZeroStreak
@@ -124,24 +125,31 @@ class GradientNorms(OptimizerReader[_Squares]):
         squares = squared_norm(params, trainer.strategy.root_device)
         if all(param.grad is None for param in params):
             return {key: square.new_full((), NO_GRADIENT) for key, square in squares.items()}
-        return {key: square * factor**2 for key, square in squares.items()}
+        return {key: scaled(square, factor**2) for key, square in squares.items()}
 
     def _add(self, trainer: Trainer, stepped: dict[int, tuple[_Squares, int]]) -> None:
-        """Sum the parts of each norm; the messages have a place for every optimizer, whichever have stepped."""
-        device = trainer.strategy.root_device
-        zeros = partial(torch.zeros, len(trainer.optimizers), device=device)
-        parts: _Squares = defaultdict(zeros)
-        for index, (squares, _) in stepped.items():
-            for groups, square in squares.items():
-                parts[groups][index] = square
-        reduce_step([(x, group) for groups, x in parts.items() for group in groups], self.stride)
-        total = sum(parts.values(), zeros())
         self._steps += [[index, step] for index, (_, step) in stepped.items()]
         if self._short_batch is not None:
             self.short_batches |= {step: self._short_batch for _, step in stepped.values()}
-        self._squares += [total[index, None] for index in stepped]
+        parts = {index: squares for index, (squares, _) in stepped.items()}
+        if any(groups for squares in parts.values() for groups in squares):
+            self._squares += self._sum_over_shards(trainer, parts)
+        else:
+            dtype = torch.get_default_dtype()
+            self._squares += [squares[()].to(dtype)[None] for squares in parts.values()]
         if len(self._squares) > MAX_TENSORS:
-            self._squares = [self._pending(device)]
+            self._squares = [self._pending(trainer.strategy.root_device)]
+
+    def _sum_over_shards(self, trainer: Trainer, parts: dict[int, _Squares]) -> list[Tensor]:
+        """Sum the parts of each norm; the messages have a place for every optimizer, whichever have stepped."""
+        zeros = partial(torch.zeros, len(trainer.optimizers), device=trainer.strategy.root_device)
+        messages: _Squares = defaultdict(zeros)
+        for index, squares in parts.items():
+            for groups, square in squares.items():
+                messages[groups][index] = square
+        reduce_step([(x, group) for groups, x in messages.items() for group in groups], self.stride)
+        total = sum(messages.values(), zeros())
+        return [total[index, None] for index in parts]
 
 
 def squared_norm(params: list[Any], device: torch.device) -> _Squares:

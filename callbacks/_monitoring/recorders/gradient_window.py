@@ -14,7 +14,7 @@ from lightning.pytorch import Trainer
 from torch import Tensor
 
 from lightning_sgd._tensors.shards import local_part
-from lightning_sgd.callbacks._monitoring.recorders.optimizer_reader import OptimizerReader
+from lightning_sgd.callbacks._monitoring.recorders.optimizer_reader import OptimizerReader, scaled
 from lightning_sgd.callbacks._monitoring.recorders.recorder import (
     ModuleIndex,
     Recorder,
@@ -105,7 +105,7 @@ class GradientWindow(OptimizerReader[Tensor], Recorder):
             stepped[index][0] if index in stepped else like.new_zeros(sum(widths.values()))
             for index, widths in self._widths.items()
         ]
-        self._rows.append(torch.cat(parts))
+        self._rows.append(torch.cat(parts) if len(parts) > 1 else parts[0])
 
     def _stacked(self) -> Tensor:
         rows = self._rows or [torch.empty(0)]
@@ -139,7 +139,7 @@ class GradientWindow(OptimizerReader[Tensor], Recorder):
                 parts.append(torch.zeros(width, device=device))
             else:
                 parts.append(_strided(flat, stride, self.seed).to(device))
-        return torch.cat(parts).float() * factor
+        return scaled(torch.cat(parts).float(), factor)
 
 
 def _strided(flat: Tensor, stride: int, offset: int) -> Tensor:

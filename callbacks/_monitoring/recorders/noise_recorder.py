@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 import torch
 from lightning.pytorch import Trainer
@@ -43,6 +43,8 @@ from lightning_sgd.functional.precision import widest_dtype
 
 NUM_INDEXED = 16
 """Steps after which layers that were added to the module are noticed."""
+MAX_WAITING = 64
+"""Steps whose terms wait on the device, because the moments of many take as few kernels as those of one."""
 SAVED = "is_settled stride names batch_size num_steps num_recorded _num_pending"
 _SOURCES = {kind.name: kind for kind in (Ranks, Microbatches, Successive, Examples)}
 
@@ -90,6 +92,7 @@ class NoiseRecorder(Recorder):
         self._staged: dict[str, Tensor] = {}  # gradients that no optimizer has taken yet
         self._stepped: dict[str, Tensor] = {}
         self._moments: Tensor | None = None
+        self._waiting: list[Tensor] = []  # the terms that `_moments` lacks
 
     @property
     def source(self) -> str | None:
@@ -142,8 +145,7 @@ class NoiseRecorder(Recorder):
         if has_new_kind or list(params) != self.names:
             self._source = kind(self.num_coordinates)
             self.names = list(params)
-            self._moments = None
-            self._num_pending = 0
+            self._clear_sums()
         assert self._source is not None
         if first != self._first_step:
             self._source.rows = []
@@ -257,16 +259,17 @@ class NoiseRecorder(Recorder):
         keys = ["", *(self.names if self.by_layer else ())]
         device = trainer.strategy.root_device
         moments = torch.zeros(NUM_MOMENTS, len(keys), dtype=widest_dtype(device), device=device)
+        self._add_waiting()
         if self._moments is not None:
             moments += self._moments.to(moments)
         if self._source is not None and not self._source.is_shared:
             reduce_sum(moments, trainer.world_size)
-        self._moments = None
-        self._num_pending = 0
+        self._clear_sums()
         columns = zip(keys, moments.mT.tolist(), strict=True)
         return {key: mean_noise(x) for key, x in columns if x[0] and (any(x[1:]) or not key)}
 
     def state_dict(self) -> dict[str, Any]:
+        self._add_waiting()
         return {
             **{name.lstrip("_"): getattr(self, name) for name in SAVED.split()},
             "source": self.source,
@@ -282,13 +285,13 @@ class NoiseRecorder(Recorder):
             setattr(self, name, state_dict[name.lstrip("_")])
         self._first_step = state_dict.get("first_step", 0)
         self._moments = state_dict["moments"]
+        self._waiting = []
         self.rejected = dict(state_dict.get("rejected", {}))
         if (kind := _SOURCES.get(state_dict["source"])) is not None:
             self._source = kind(self.num_coordinates)
             self._source.load_state_dict(state_dict)
         else:
-            self._moments = None
-            self._num_pending = 0
+            self._clear_sums()
 
     def _choose(self, trainer: Trainer, index: ModuleIndex) -> type[Source] | None:
         """Return the source for this step, or set ``obstacle``."""
@@ -324,8 +327,7 @@ class NoiseRecorder(Recorder):
         self.rejected[str(self.source)] = reason
         self.trouble = reason
         self._source = None
-        self._moments = None
-        self._num_pending = 0
+        self._clear_sums()
         self.is_settled = False
 
     def _settle(self, trainer: Trainer, source: Source) -> None:
@@ -345,6 +347,21 @@ class NoiseRecorder(Recorder):
 
     def _add(self, terms: Tensor, widths: dict[str, int]) -> None:
         layers = terms.split(list(widths.values()), dim=1) if self.by_layer else ()
-        moments = moments_of(torch.stack([x.sum(1) for x in (terms, *layers)], dim=1))
-        self._moments = moments if self._moments is None else moments + self._moments.to(moments)
+        self._waiting.append(torch.stack([x.sum(1) for x in (terms, *layers)], dim=1))
         self._num_pending += 1
+        if len(self._waiting) >= MAX_WAITING:
+            self._add_waiting()
+
+    def _add_waiting(self) -> None:
+        if not self._waiting:
+            return
+        steps = moments_of(torch.stack(self._waiting))
+        earlier = 0 if self._moments is None else self._moments.to(steps)
+        # One step after the other, so that the rounding does not depend on when this is called.
+        self._moments = cast("Tensor", sum(steps, earlier))
+        self._waiting = []
+
+    def _clear_sums(self) -> None:
+        self._moments = None
+        self._waiting = []
+        self._num_pending = 0

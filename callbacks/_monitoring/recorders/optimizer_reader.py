@@ -109,6 +109,11 @@ def find_short_batch(trainer: Trainer, batch: Any, batch_idx: int) -> ShortBatch
     return None
 
 
+def scaled(tensor: Tensor, factor: Tensor | float) -> Tensor:
+    """Multiply by a factor, without a kernel if there is no loss scale."""
+    return tensor if isinstance(factor, float) and factor == 1 else tensor * factor
+
+
 def hooks_get_votes(trainer: Trainer) -> bool:
     """Return whether the hooks of a step get votes; a protocol would take longer to check than a gradient to read."""
     return bool(getattr(trainer.strategy, "hooks_get_votes", False))

@@ -224,7 +224,7 @@ def flat_gradient(param: Tensor) -> Tensor | None:
     if (gradient := param.grad) is None or gradient.is_sparse:
         return gradient
     if type(gradient) is Tensor and gradient.is_floating_point() and gradient.is_contiguous():
-        return gradient.view(-1)  # as below, in a third of the time
+        return gradient.flatten()  # as below, in a third of the time
     gradient = local_part(gradient)
     order = sorted(range(gradient.ndim), key=gradient.stride, reverse=True)
     return flattened(gradient.permute(order))

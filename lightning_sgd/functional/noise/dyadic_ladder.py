@@ -121,10 +121,11 @@ def pack_nonzero(rows: Tensor, block: int) -> tuple[Tensor, Tensor]:
         [[[1, 0], [2, 0]], [[3, 4]]]
     """
     nonzero = rows != 0
-    if nonzero.all():
+    counts = nonzero.sum(dim=0)
+    is_full = counts == len(rows)
+    if is_full.all() or (is_full.any() and not counts[~is_full].any()):  # nothing moves
         whole = len(rows) // block * block
         return rows[:whole], rows[whole:]
-    counts = nonzero.sum(dim=0)
     packed = rows.gather(0, nonzero.byte().argsort(dim=0, descending=True, stable=True))
 
     def between(starts: Tensor | int, ends: Tensor) -> Tensor:
@@ -153,10 +154,11 @@ def coordinate_sums(rows: Tensor, levels: int, weighted: bool = False) -> tuple[
     alive = torch.ones((), dtype=torch.bool, device=values.device)
     num_zeros = int((values == 0).sum())
     for level in range(levels + 1):
-        nonzero = values != 0
-        logs = torch.where(nonzero, values, 1.0).abs().log().sum(1)
-        means.append(logs / nonzero.sum(1))
-        alive = alive & nonzero.any(1)
+        is_zero = values == 0
+        logs = values.abs().masked_fill_(is_zero, 1.0).log_().sum(1)
+        num_nonzero = values.shape[1] - is_zero.sum(1)
+        means.append(logs / num_nonzero)
+        alive = alive & (num_nonzero > 0)
         if level < levels:
             values = values[:, 0::2] + values[:, 1::2]
     # Blocks in which no column is alive have no logarithm at all.

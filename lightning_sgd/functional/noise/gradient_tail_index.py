@@ -12,10 +12,11 @@ from dataclasses import dataclass, field, replace
 import torch
 from torch import Tensor
 
-from lightning_sgd.functional.noise.dyadic_ladder import pack_nonzero
+from lightning_sgd.functional.noise.dyadic_ladder import coordinate_sums, pack_nonzero
 from lightning_sgd.functional.noise.gradient_sample import GradientSample, pair_differences
 from lightning_sgd.functional.noise.tail_index import (
     MIN_ROW_BLOCKS,
+    LadderFit,
     TailIndexResult,
     default_levels,
     dyadic_tail_index,
@@ -92,10 +93,18 @@ def _by_coordinate(rows: Tensor, levels: int | None = None) -> TailIndexResult:
 
 def _by_nonzero_entries(rows: Tensor) -> TailIndexResult:
     """Estimate the index after moving each column's nonzero entries to the top; zeros do not belong to a tail."""
-    nonzero = rows != 0
-    if nonzero.all() or not nonzero.any():
-        return _by_coordinate(rows)
-    counts = nonzero.sum(dim=0)
+    packed, levels = _without_zeros(rows)
+    found = _by_coordinate(packed, levels)
+    if packed is rows:
+        return found
+    return replace(found, zero_fraction=float((pair_differences(rows) == 0).float().mean()))
+
+
+def _without_zeros(rows: Tensor) -> tuple[Tensor, int]:
+    """Return the rows with each column's nonzero entries at the top, and the number of doublings that they allow."""
+    counts = rows.count_nonzero(dim=0)
+    if int(counts.sum()) in (0, rows.numel()):
+        return rows, default_levels(len(rows) // 2, MIN_ROW_BLOCKS)
     typical = int(counts[counts > 0].median())
     levels = default_levels(typical // 2, MIN_ROW_BLOCKS)
     block = 2 << levels  # rows behind one sum of the top level
@@ -103,8 +112,7 @@ def _by_nonzero_entries(rows: Tensor) -> TailIndexResult:
     packed, _ = pack_nonzero(rows, block)
     # Blocks are weighted equally, so one that few columns reach would mostly add variance.
     widths = packed.count_nonzero(dim=1)
-    found = _by_coordinate(packed[widths > widths[:1] // 4], levels)
-    return replace(found, zero_fraction=float((pair_differences(rows) == 0).float().mean()))
+    return packed[widths > widths[:1] // 4], levels
 
 
 def successive_tail_index(rows: Tensor, generator: torch.Generator) -> tuple[float, float]:
@@ -165,9 +173,19 @@ def _over_pair_orders(
     for _ in range(num):
         pairs = torch.randperm(num_pairs, generator=generator)[:, None]
         order = 2 * pairs + torch.rand(num_pairs, 2, generator=generator).argsort(dim=1)
-        found.append(_by_nonzero_entries(rows[order.flatten()]))
+        found.append(_index_alone(rows[order.flatten()]))
     variance = sum((each.standard_error / each.alpha**2) ** 2 for each in found) / num
     return inverse_slope(sum(1 / each.alpha for each in found) / num, math.sqrt(variance))
+
+
+def _index_alone(rows: Tensor) -> TailIndexResult:
+    """Return the index and the error of :func:`_by_nonzero_entries`, without its diagnostics."""
+    packed, levels = _without_zeros(rows)
+    if len(packed) < 4:
+        return NOTHING
+    sums, _ = coordinate_sums(pair_differences(packed), levels)
+    fit = LadderFit(sums)
+    return TailIndexResult(*inverse_slope(*fit.combine(fit.slope_weights())))
 
 
 def _paper(entries: Tensor) -> TailIndexResult:

@@ -15,7 +15,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import astuple, dataclass, replace
+from dataclasses import dataclass, fields, replace
+from operator import attrgetter
 
 import torch
 from torch import Tensor
@@ -43,6 +44,10 @@ class GradientNoise:
     var_gradient_sq: float
     covariance: float
     num_pairs: int
+
+
+# Unlike `astuple`, this copies nothing.
+_fields_of = attrgetter(*(field.name for field in fields(GradientNoise)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +113,7 @@ def _estimates(squares: Tensor, total: Tensor, m: int, b: int) -> tuple[Tensor, 
 
 def total_noise(looks: Sequence[GradientNoise]) -> GradientNoise:
     """Sum the estimates over several points."""
-    return GradientNoise(*(sum(column) for column in zip(*map(astuple, looks), strict=True)))
+    return GradientNoise(*(sum(column) for column in zip(*map(_fields_of, looks), strict=True)))
 
 
 def weighted_noise(estimates: Sequence[GradientNoise]) -> GradientNoise:

@@ -36,6 +36,8 @@ def stride_for(size: int, num: int) -> int:
 
 def strided(flat: Tensor, stride: int, offset: int) -> Tensor:
     """Return a view of every ``stride``-th entry, whose length does not depend on the offset."""
+    if stride == 1:
+        return flat
     return flat[offset % stride : flat.numel() // stride * stride : stride]
 
 
@@ -104,11 +106,15 @@ def noisy_columns(rows: Tensor) -> Tensor:
 
 
 def moments_of(terms: Tensor) -> Tensor:
-    """Return the summands of :func:`mean_noise`, shape (6, n), for terms of shape (2, n); zeros if not finite."""
-    trace, signal = terms.to(widest_dtype(terms.device))
+    """Return the summands of :func:`mean_noise`, shape (…, 6, n), for the terms of steps, shape (…, 2, n).
+
+    Those of a step are zeros if one of them is not finite.
+    """
+    trace, signal = terms.to(widest_dtype(terms.device)).unbind(-2)
     count = torch.ones_like(trace)
-    moments = torch.stack([count, trace, signal, trace * trace, signal * signal, trace * signal])
-    return moments.where(moments.isfinite().all(), 0.0)
+    products = trace * trace, signal * signal, trace * signal
+    moments = torch.stack([count, trace, signal, *products], dim=-2)
+    return moments.where(moments.isfinite().all(dim=(-2, -1), keepdim=True), 0.0)
 
 
 def mean_noise(moments: Sequence[float]) -> GradientNoise:
