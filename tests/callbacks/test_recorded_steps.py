@@ -449,3 +449,16 @@ def test_short_batches_and_zero_gradients_resume_exactly(tmp_path, arguments):
         resumed = fit(ckpt_path=tmp_path / f"step={step}.ckpt")
         assert resumed.findings == whole.findings
         assert_equal(resumed.values, whole.values, "the values")
+
+
+def test_the_noise_scale_does_not_depend_on_how_many_steps_wait(monkeypatch):
+    found = []
+    for num in (1, 7, 64):
+        target = "lightning_sgd.callbacks._monitoring.recorders.noise_recorder.MAX_WAITING"
+        monkeypatch.setattr(target, num)
+        torch.manual_seed(0)
+        monitor = noise(every_n_steps=20)
+        trainer(monitor, steps=40).fit(Regression(momentum=0.9), stream(32))
+        found.append(monitor.values)
+    assert len(found[0]["noise_trace"]) == 2
+    assert found[0] == found[1] == found[2]

@@ -17,6 +17,7 @@ from lightning_sgd.functional.noise.noise_scale import (
     steps_ratio,
     total_noise,
 )
+from lightning_sgd.functional.noise.step_noise import moments_of
 
 
 def draw(m, generator, mean, deviations, b):
@@ -147,3 +148,10 @@ def test_a_negative_estimate_of_the_variance_counts_as_zero(trace):
     found = noise_scale(GradientNoise(trace, 2.0, 1.0, 0.0, 0.0, num_pairs=5))
     # With an exact ‖G‖², the interval is that of the trace: two standard errors, widened by √(5/4).
     assert (found.value, found.low, found.high) == pytest.approx((0, 0, math.sqrt(5) / 2))
+
+
+def test_the_moments_of_several_steps_leave_out_only_the_one_that_is_not_finite():
+    terms = torch.tensor([[[2.0, 1.0], [3.0, 1.0]], [[2.0, 1.0], [3.0, math.inf]]])
+    finite, other = moments_of(terms)
+    assert finite.tolist() == [[1, 1], [2, 1], [3, 1], [4, 1], [9, 1], [6, 1]]
+    assert not other.any()
