@@ -256,9 +256,8 @@ class ByzantineMonitor(Monitor):
         if found and self._has_mostly_zeros():
             found = zeros
         new = sorted(found.keys() - self.named)
-        if new or (
-            found and not self._reporter.early_warnings
-        ):  # a resumed run has named them before
+        # A resumed run has named them before.
+        if new or (found and not self._reporter.early_warnings):
             action = ADVICE if rejections or zeros else _advice(trainer)
             self._reporter.store_warnings(trainer, [self._name_faulty(found, action)])
         for worker in new:

@@ -207,9 +207,8 @@ class TeacherAlignmentMonitor(Monitor):
             f"{self.summary.times[-1]}; {100 * covered:.0f}% of its {len(self._reference)} neurons are matched "
             f"within {self.angle_threshold:g} rad."
         )
-        return [
-            with_details(result(summary), describe_too_few(trainer, self._schedule, len(angles)))
-        ]
+        few = describe_too_few(trainer, self._schedule, len(angles))
+        return [with_details(result(summary), few)]
 
     def _find_warnings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         if not (self.summary.times and math.isnan(self.summary.latest()[f"{KEY}/max_angle"])):

@@ -294,11 +294,8 @@ class TitrationMonitor(Monitor):
                 action="Clean models also favor a class: to screen for a backdoor, run `lightning-sgd scan`.",
                 details=f"{lift} {sensitive}",
             )
-        return [
-            with_details(
-                finding, describe_too_few(trainer, self._schedule, len(self.history.times))
-            )
-        ]
+        few = describe_too_few(trainer, self._schedule, len(self.history.times))
+        return [with_details(finding, few)]
 
     def _publish(self, trainer: Trainer) -> str:
         """Publish the figure, if there is something to draw."""

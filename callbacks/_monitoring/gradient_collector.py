@@ -365,9 +365,8 @@ class GradientCollector:
             seconds = list(islice(passes, NUM_TIMED))
             self._pass_seconds = min(seconds, default=0.0)
             if monitor is not None:
-                num_each = math.ceil(
-                    monitor.num_affordable(trainer, self._pass_seconds) / num_ranks
-                )
+                num_affordable = monitor.num_affordable(trainer, self._pass_seconds)
+                num_each = math.ceil(num_affordable / num_ranks)
                 table = table[:num_each]
                 num_left = max(num_each - len(seconds), 0)
                 passes = with_progress(monitor, islice(passes, num_left), num_left)

@@ -157,9 +157,8 @@ class GradientMonitor(Monitor):
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Reject sharded parameters, stay idle under DeepSpeed, and share the gradients with other monitors."""
-        self._takes_passes = (
-            self.collector.takes_passes
-        )  # observes the steps, in case they take over
+        # Observe the steps as for extra passes, in case these take over.
+        self._takes_passes = self.collector.takes_passes
         super().on_fit_start(trainer, pl_module)
         if is_instance(trainer.strategy, DeepSpeedStrategy):
             self._unsupported = "DeepSpeed scales and keeps the gradients itself; use `ddp`"

@@ -85,6 +85,8 @@ class Monitor(TrainerCallback, ABC):
     """Whether the final measurement needs the model that training returns, such as the average of Local SGD."""
     _takes_passes: bool = False
     """Whether it runs the module on extra batches, and so needs to observe the real steps."""
+    _state_key: str | None = None
+    """Is set when training starts, because Lightning asks for it in every hook."""
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
@@ -104,9 +106,6 @@ class Monitor(TrainerCallback, ABC):
         self._guard = Guard(self)
         self._reporter = Reporter(self)
         self._measurements: dict[str, dict[int, float]] = {}
-        self._state_key: str | None = (
-            None  # during training, when Lightning asks for it in every hook
-        )
         self._num_bytes = 0.0
         self._last_keys: set[str] = set()
         self._last_values: dict[str, float] = {}
@@ -177,6 +176,11 @@ class Monitor(TrainerCallback, ABC):
     @property
     def state_key(self) -> str:
         """The name of this instance in a checkpoint."""
+        if not hasattr(self, "_schedule"):  # the Trainer's constructor asks for the key first
+            name = type(self).__name__
+            raise RuntimeError(
+                f"{name} is not initialized. Call `super().__init__()` in its constructor."
+            )
         return self._state_key or make_state_key(self, **self._identity())
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:

@@ -236,9 +236,8 @@ class HardSampleMonitor(Monitor):
             ], ""
         files = ""
         if Run.of(trainer).saves_files and not self._unsupported:
-            files = publish(
-                trainer, self._table, self.save_figure, self._reporter.instance(trainer).suffix
-            )
+            suffix = self._reporter.instance(trainer).suffix
+            files = publish(trainer, self._table, self.save_figure, suffix)
         return self.compute_findings(trainer, pl_module), files
 
     @property

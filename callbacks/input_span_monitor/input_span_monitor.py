@@ -253,11 +253,8 @@ class InputSpanMonitor(Monitor):
         if not self.layers:
             advice = "Raise `max_batches`, or set `max_cost=None`."
             return [not_measured("all layers were skipped.", action=advice)]
-        return [
-            with_too_few(
-                self._interpret_spans(), trainer, self._schedule, len(self.looks), enough=2
-            )
-        ]
+        finding = self._interpret_spans()
+        return [with_too_few(finding, trainer, self._schedule, len(self.looks), enough=2)]
 
     def _interpret_spans(self) -> Finding:
         if not self.looks:

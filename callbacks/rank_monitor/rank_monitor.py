@@ -406,9 +406,8 @@ class RankMonitor(Monitor):
             self._expect_cost(trainer, seconds / trainer.world_size, num_bytes)
         if has_new or not self.history.times:  # every matrix needs a first value
             self._schedule.size = self._schedule.budget.sizes.full
-        chosen = self._rotation.take(
-            self.matrices, self._schedule.size / self._schedule.budget.sizes.full
-        )
+        fraction = self._schedule.size / self._schedule.budget.sizes.full
+        chosen = self._rotation.take(self.matrices, fraction)
         table = self._measure(trainer, pl_module, self.spectra, chosen)
         # Frozen matrices that were asked for may change without gradients, as a moving average does.
         if not self.include_frozen and any(matrix.is_trainable for matrix in self.matrices):

@@ -267,7 +267,6 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "_measurements": _measurements,
         "_reporter": _reporter,
         "_schedule": _schedule,
-        "_state_key": None,
         "_warning": "",
     },
     NoiseRecorder: {"_can_draw": _fixed_source, "_waiting": lambda _: []},

@@ -142,6 +142,12 @@ def test_it_reports_after_an_exception(tmp_path):
     assert monitor.findings[0].summary.endswith("from 1 to 16.")
 
 
+def test_a_constructor_must_call_that_of_the_base(tmp_path):
+    forgetful = type("Mine", (make.func,), {"__init__": lambda self: None})
+    with pytest.raises(RuntimeError, match=r"Mine is not initialized. Call `super\(\).__init__"):
+        fit(tmp_path, forgetful())
+
+
 def test_a_subclass_must_measure():
     with pytest.raises(TypeError, match=r"abstract.*measure"):
         type("Mine", (Monitor,), {})()
