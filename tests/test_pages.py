@@ -68,6 +68,8 @@ def folder(tmp_path, monkeypatch):
 @pages_with(configs)
 def test_the_configs_on_a_page_are_accepted(page, folder, capsys):
     example = ROOT / EXAMPLES.get(page.replace("/experiments/", "/methods/"), "examples/mass.yaml")
+    for name, code in files(page).items():
+        (folder / name).write_text(code)
     for lines in configs(page):
         (folder / "snippet.yaml").write_text(lines)
         with pytest.raises(SystemExit) as stop:

@@ -176,7 +176,7 @@ class Monitor(TrainerCallback, ABC):
     @property
     def state_key(self) -> str:
         """The name of this instance in a checkpoint."""
-        if not hasattr(self, "_schedule"):  # the Trainer's constructor asks for the key first
+        if not hasattr(self, "_reporter"):  # the Trainer's constructor asks for the key first
             name = type(self).__name__
             raise RuntimeError(
                 f"{name} is not initialized. Call `super().__init__()` in its constructor."

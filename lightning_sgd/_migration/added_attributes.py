@@ -188,8 +188,8 @@ def _schedule(old: Any) -> Schedule:
         "_decided_at": "_decided_at",
         "_seconds_before": "_seconds_before",
     }
-    for name, new_name in names.items():
-        setattr(schedule, new_name, _take(old, name, getattr(schedule, new_name)))
+    stored = names.keys() & vars(old).keys()
+    _assign(schedule, {names[name]: _take(old, name, None) for name in stored})
     return schedule
 
 

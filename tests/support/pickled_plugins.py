@@ -97,6 +97,7 @@ class Student(lightning_sgd.TeacherStudent):
 
 def cases():
     classes = {name: getattr(lightning_sgd, name) for name in lightning_sgd.__all__}
+    del classes["Monitor"]  # abstract
     names = [
         k for k, x in classes.items() if inspect.isclass(x) and issubclass(x, (Callback, Strategy))
     ]
