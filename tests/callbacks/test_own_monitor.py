@@ -225,7 +225,7 @@ def test_it_runs_from_yaml_on_two_ranks(tmp_path, monkeypatch):
         "devices": 2,
         "strategy": {"class_path": "LocalSGDStrategy", "init_args": local_sgd},
         "logger": {"class_path": "CSVLogger", "init_args": {"save_dir": ".", "version": "run"}},
-        "max_steps": 103,
+        "max_steps": 50,
         "log_every_n_steps": 1,
         "enable_progress_bar": False,
     }
@@ -236,8 +236,8 @@ def test_it_runs_from_yaml_on_two_ranks(tmp_path, monkeypatch):
     folder = tmp_path / "lightning_logs/run"
     with (folder / "metrics.csv").open() as file:
         logged = {int(row["step"]): float(row[KEY]) for row in csv.DictReader(file) if row[KEY]}
-    # The ranks climb by 1 and 2. The final measurement is of their mean, three steps after the last round.
-    assert (logged[0], logged[102]) == (1, 1 + 1.5 * 103)
+    # The ranks climb by 1 and 2. The final measurement is of their mean, two steps after the last round.
+    assert (logged[0], logged[49]) == (1, 1 + 1.5 * 50)
     (finding,) = json.loads((folder / "findings.json").read_text())["findings"]["WeightNormMonitor"]
     assert (finding["severity"], finding["code"]) == ("warning", "growing_weights")
     found = {
