@@ -125,6 +125,14 @@ def test_two_monitors_have_their_own_metrics_figures_and_sections(tmp_path, monk
         assert list(section.figures.values()) == [str(tmp_path / f"rank_heat_map{suffix}.svg")]
 
 
+def test_a_subclass_of_a_training_callback_reports_under_our_name(tmp_path):
+    class Mine(TailAveraging):
+        pass
+
+    fit(tmp_path, Mine())
+    assert list(read_findings(tmp_path).findings) == ["TailAveraging"]
+
+
 def test_a_subclass_keeps_its_name_and_gets_its_own_files(tmp_path):
     class Mine(HardSampleMonitor):
         pass

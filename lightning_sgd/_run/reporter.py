@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict
 from fnmatch import fnmatchcase
 from itertools import takewhile
-from typing import Any, TypeAlias
+from typing import Any, ClassVar, TypeAlias
 
 from lightning.pytorch import Trainer
 from lightning.pytorch.utilities import rank_zero_info
@@ -98,9 +98,11 @@ class Reporter:
         self.is_running = False
         self.early_warnings: Sequence[Finding] = ()
         self.own_keys: frozenset[str] | None = None
-        self._class_name = type(plugin).__name__
+        shared_name = plugin._message_name if isinstance(plugin, HasFindings) else ""
+        self._class_name = shared_name or type(plugin).__name__
         self._key_patterns = frozenset[str](getattr(plugin, "metric_keys", ()))
-        self._is_known_to_report = type(plugin).__module__.startswith("lightning_sgd.")
+        is_ours = type(plugin).__module__.startswith("lightning_sgd.")
+        self._is_known_to_report = is_ours or bool(shared_name)
         # Those of the trainer's last `fit`, if this one continues it. They stay if no step is left.
         self._continued_findings: Sequence[Finding] | None = None
 
@@ -283,6 +285,8 @@ class HasFindings:
     """
 
     _reporter: Reporter
+    _message_name: ClassVar[str] = ""
+    """The name in messages, if subclasses share it; otherwise that of the class."""
 
     @property
     def findings(self) -> tuple[Finding, ...]:
