@@ -23,7 +23,7 @@ from lightning_sgd import (
     TailIndexMonitor,
 )
 from lightning_sgd._run.finding import diverged, full_text, result
-from lightning_sgd._run.message import closing_lines, detail, start_line
+from lightning_sgd._run.message import closing_lines, detail, start_lines
 
 sgd = partial(torch.optim.SGD, lr=0.05)
 
@@ -32,8 +32,8 @@ def test_parts_survive_concatenation():
     message = "a" + detail(" b", " B") + (" c" + detail(" d")) + "."
     assert str(message) == "a b c d."
     assert not isinstance(message, str)
-    assert start_line("M", message) == "M: a B c."
-    assert start_line("M", detail("stored")) == ""
+    assert start_lines("M", message) == ["M: a B c."]
+    assert start_lines("M", detail("stored")) == []
 
 
 def test_the_tail_index_names_its_source_once(tmp_path, caplog):
@@ -69,13 +69,18 @@ def test_a_path_is_neither_broken_nor_counted():
     ]
 
 
-def test_a_start_message_is_cut_and_a_finding_is_not():
+def test_long_messages_are_wrapped_and_lose_no_word():
     words = [f"word{number}" for number in range(60)]
-    start = start_line("M", " ".join(words))
-    lines = closing_lines("M", [result(" ".join(words))])
-    assert start.endswith("...")
-    assert " ".join(lines).split() == ["M:", *words]
-    assert max(map(len, [start, *lines])) <= 118
+    text = " ".join(words)
+    for lines in start_lines("M", text), closing_lines("M", [result(text)]):
+        assert " ".join(lines).split() == ["M:", *words]
+        assert max(map(len, lines)) <= 118
+
+
+def test_a_start_message_of_two_lines_breaks_between_its_sentences():
+    first = "ranks " * 15 + "average."
+    second = "The learning rate is compensated for AdamW."
+    assert start_lines("M", f"{first} {second}") == [f"M: {first}", f"  {second}"]
 
 
 @pytest.mark.parametrize("optimizer", [sgd, partial(torch.optim.Adam, lr=0.003)])

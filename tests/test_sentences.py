@@ -73,7 +73,6 @@ def test_end_messages_agree_with_the_log(tmp_path, names, num_steps):
         findings = by_name[name].findings  # also where the ranks were forked
         assert list(map(asdict, findings)) == stored["findings"][name] != []
         check_layout(start, end, len(findings))
-        assert not start.endswith("..."), start
         assert numbers(PATH.sub("", end)) <= numbers(said[name]["end"]), end
 
 

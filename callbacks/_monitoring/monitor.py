@@ -113,7 +113,7 @@ class Monitor(TrainerCallback, ABC):
         self._preprocessing: set[str] = set()  # shared with the observer
         self._unsupported: str | None = None  # why this run cannot be measured
         self._warning = ""  # the reason that the user was given for an idle monitor
-        self._has_spoken = False  # whether its one line at the start is printed
+        self._has_spoken = False  # whether its start message is printed
         self._is_waiting = False  # for the first step, whose hooks prepare batch and module
 
     @abstractmethod

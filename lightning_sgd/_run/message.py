@@ -4,8 +4,8 @@ Build a start message with ``+`` from strings and :func:`detail`. An f-string or
 
 Example:
     >>> message = "measures the loss" + detail(" every 9 steps") + "."
-    >>> str(message), start_line("Monitor", message)
-    ('measures the loss every 9 steps.', 'Monitor: measures the loss.')
+    >>> str(message), start_lines("Monitor", message)
+    ('measures the loss every 9 steps.', ['Monitor: measures the loss.'])
 """
 
 from __future__ import annotations
@@ -74,15 +74,12 @@ def is_verbose() -> bool:
     return LOGGER.isEnabledFor(logging.DEBUG)
 
 
-def start_line(name: str, message: MessageLike) -> str:
-    """Return the printed part of a start message, cut to one line."""
-    printed = Message.of(message).printed
-    if not printed:
-        return ""
-    line = f"{name}: {printed}"
-    if len(line) <= WIDTH:
-        return line
-    return _wrap(line.split(), WIDTH - 3)[0].rstrip(",;:.") + "..."
+def start_lines(name: str, message: MessageLike) -> list[str]:
+    """Lay out the printed part of a start message."""
+    words = Message.of(message).printed.split()
+    if not words:
+        return []
+    return _wrap_between_sentences([f"{name}:", *words])
 
 
 def advice_lines(advice: Finding) -> list[str]:
@@ -118,12 +115,12 @@ def _wrap_between_sentences(words: list[str]) -> list[str]:
     return next((split for split in splits if len(split) == 2), lines)
 
 
-def _wrap(words: list[str], width: int = WIDTH) -> list[str]:
+def _wrap(words: list[str]) -> list[str]:
     """Fill lines with words. A word such as ``Figure: /a path`` is never broken, and only its label counts."""
     lines = [words[0]]
     for word in words[1:]:
         label, colon, _ = word.partition(": ")
-        if len(f"{lines[-1]} {label}{colon}".rstrip()) > width:
+        if len(f"{lines[-1]} {label}{colon}".rstrip()) > WIDTH:
             lines.append(_INDENT)
         lines[-1] += f" {word}"
     return lines

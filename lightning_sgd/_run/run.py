@@ -28,7 +28,7 @@ from lightning_sgd._run.message import (
     advice_lines,
     closing_lines,
     is_verbose,
-    start_line,
+    start_lines,
 )
 from lightning_sgd._run.rank_findings import leave_findings, left_findings
 from lightning_sgd._run.record import Record, Status
@@ -136,7 +136,7 @@ class Run:
         """
         message = Message.of(message).printable()
         lines = [printable(line) for line in lines]
-        printed = [start_line(instance.name, message)]
+        printed = start_lines(instance.name, message)
         printed += [f"  {line}" for line in lines]
         for finding in advice:
             printed += advice_lines(finding)

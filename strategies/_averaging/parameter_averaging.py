@@ -608,13 +608,13 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         if not self._reports_factor():
             return ""
         decisions = dict.fromkeys(each.describe() for each in self._scaled_steps.values())
-        return f"learning rate {', '.join(decisions)}; "
+        return f". The learning rate is {', '.join(decisions)}"
 
     def _introduction(self) -> MessageLike:
-        # First, because a long start message is cut.
-        introduction = self._describe_compensation() + super()._introduction()
-        is_matched = any(second_moments(each.replica) for each in self._rounds.matchings)
-        return introduction + detail("; second moments are matched") if is_matched else introduction
+        introduction = super()._introduction()
+        if any(second_moments(each.replica) for each in self._rounds.matchings):
+            introduction += detail("; second moments are matched")
+        return introduction + self._describe_compensation()
 
     def _opening_advice(self) -> list[Finding]:
         """Say why the automatic setting does not compensate an optimizer that may need it; a collective."""

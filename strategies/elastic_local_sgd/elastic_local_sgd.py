@@ -346,10 +346,8 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         what = f"replica {self.replica_id} of {self.num_replicas}{ranks}, " + detail(
             f"{size} of parameters, "
         )
-        what = self._describe_compensation() + what
-        return (
-            what + self.describe() + detail(f"; logs {self.logs} ({logger_names(self._trainer)})")
-        )
+        logs = detail(f"; logs {self.logs} ({logger_names(self._trainer)})")
+        return what + self.describe() + logs + self._describe_compensation()
 
     # Training.
 

@@ -368,7 +368,8 @@ def test_the_factor_is_that_of_the_closed_form(tmp_path, kind, is_full_matrix):
     fractions += (0.3,) * len(others)
     for fraction, (factor, start, end) in zip(fractions, results, strict=True):
         assert factor == pytest.approx((fraction + (1 - fraction) / 3) ** -0.5, rel=0.02)
-        assert start.startswith("learning rate compensated for Adam; 3 ranks")
+        assert start.startswith("3 ranks")
+        assert start.endswith(". The learning rate is compensated for Adam.")
         assert "lr_compensation" not in start + end
 
 
