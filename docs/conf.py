@@ -31,7 +31,6 @@ extensions = [
 ]
 exclude_patterns = ["_build"]
 html_theme = "furo"
-html_static_path = ["_static"]
 html_math_renderer = "mathml"
 html_title = "lightning-sgd"
 
@@ -79,8 +78,9 @@ nitpick_ignore_regex = [
 
 def add_directives(_app: Sphinx, page: str, source: list[str]) -> None:
     """Add navigation and autodoc directives, which GitHub would show as code."""
-    # The HTML manual lacks the READMEs of other folders, so it names them instead.
-    source[0] = re.sub(r"\[([^]]+)\]\([./]+(\w+/README\.md)[^)]*\)", r"\1 (`\2`)", source[0])
+    # The HTML manual lacks the pages of other folders, so it names them instead.
+    outside = r"\[([^]]+)\]\([./]+((?:\w+/README|CHANGELOG|CONTRIBUTING)\.md)[^)]*\)"
+    source[0] = re.sub(outside, r"\1 (`\2`)", source[0])
     if page == "api":
         source[0] = tables.INCLUDE.sub(lambda _: tables.reference(), source[0], count=1)
     elif page == "index":

@@ -1,4 +1,16 @@
-"""Gossip SGD with periodic or adaptive global averages."""
+r"""Gossip SGD with periodic or adaptive global averages.
+
+- ``order: overlap`` computes :math:`x_i^{k+1} = \sum_j w_{ij} x_j^k - \gamma g_i(x_i^k)` and skips rounds that a global
+  average would overwrite.
+- The adaptive period is :math:`H = \lceil (F_0/F)^{1/4} H_0 \rceil`, where :math:`F` is an EMA of the loss
+  (``loss_smoothing``, 0.9) sent with the global average. Non-finite and non-positive losses are ignored.
+- ``lr_compensation`` uses Local SGD's ratio. A rank's displacement is what its own steps moved between two global
+  averages. To subtract what mixing added, it samples up to 16,384 weights before and after each exchange. Parameters
+  that are frozen or unfrozen in a period are left out of that period's ratio. Edits and loads of the weights count as
+  displacement, so a rollback lowers one ratio.
+- Checkpoints hold each rank's weights, round count, period, samples and in-flight messages. Messages carry their step
+  number, so a rank that is out of step is detected.
+"""
 
 from __future__ import annotations
 

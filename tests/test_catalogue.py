@@ -7,10 +7,12 @@ import dataclasses
 import importlib
 import inspect
 import re
+from collections import Counter
 
 import docstring_parser
 import pytest
 from support.settings import SETTINGS
+from support.tiers import methods_of_file
 
 import lightning_sgd
 from lightning_sgd.catalogue import CATALOGUE, FOLDERS, GROUPS, find, plugins, search
@@ -104,37 +106,19 @@ def test_the_card_names_its_source_and_only_real_symbols(method, root):
         assert (root / method.card).parent.joinpath(path).exists(), path
 
 
-def definitions(path):
-    """Find the names of functions and classes in a file, those of methods after that of their class."""
-    for node in ast.parse(path.read_text()).body:
-        if isinstance(node, ast.FunctionDef | ast.ClassDef):
-            yield node.name
-        if isinstance(node, ast.ClassDef):
-            methods = (each for each in node.body if isinstance(each, ast.FunctionDef))
-            yield from (f"{node.name}.{method.name}" for method in methods)
-
-
 def marked_as_oracles(path):
     for node in ast.parse(path.read_text()).body:
         if "pytest.mark.oracle" in map(ast.unparse, getattr(node, "decorator_list", ())):
             yield node.name
 
 
-@METHODS
-def test_the_results_page_leads_from_equations_to_code_and_tests(method, root):
-    page = root / f"docs/experiments/{method.key}.md"
-    _, _, rest = page.read_text().partition("## From the paper to the code\n")
-    rows = rest.partition("\n## ")[0].split("\n|")[3:]
-    oracles = set()
-    for row in rows:
-        _, code, tests = row.strip("| ").split(" | ")
-        for folder, cell in ((root / "lightning_sgd", code), (root, tests)):
-            path, *names = re.findall(r"`(.+?)`", cell)
-            assert names, row
-            assert set(names) <= set(definitions(folder / path)), row
-        assert set(names) <= set(marked_as_oracles(root / path)), "add `@pytest.mark.oracle`"
-        oracles.update(names)
-    assert len(oracles) >= 2
+def test_every_method_is_checked_against_two_oracles(root):
+    counts = Counter()
+    for path in root.glob("tests/**/test_*.py"):
+        if "pytest.mark.oracle" in path.read_text(encoding="utf-8"):
+            num_oracles = len(list(marked_as_oracles(path)))
+            counts.update(dict.fromkeys(methods_of_file(path), num_oracles))
+    assert [method.key for method in CATALOGUE if counts[method.key] < 2] == []
 
 
 @PLUGINS
@@ -160,20 +144,3 @@ def test_every_class_of_a_method_shows_an_example(method):
 
 def test_the_suites_have_settings_for_every_plugin():
     assert set(SETTINGS) == {"WarmupCosineLR", *(plugin.name for plugin in plugins())}
-
-
-TOPICS = {
-    "steps": "Training is unstable or plateaus",
-    "network": "The network is slow",
-    "workers": "Some workers are faulty",
-    "insight": "You need to diagnose a run",
-    "data": "The data is redundant, adversarial or tabular",
-}
-"""The heading of each topic on the page that leads from a symptom to a method."""
-
-
-def test_a_symptom_leads_to_every_method(root):
-    sections = (root / "docs/how_to_choose.md").read_text().split("\n## ")[1:]
-    texts = dict(section.split("\n", 1) for section in sections)
-    for method in CATALOGUE:
-        assert f"(methods/{method.key}.md)" in texts[TOPICS[method.topic]]

@@ -201,7 +201,7 @@ def test_the_text_stands_in_for_malformed_findings(tmp_path, broken):
 
 
 def test_the_guide_lists_every_code():
-    table = GUIDE.partition("### Codes")[2].partition("###")[0]
+    table = (ROOT / "docs/finding_codes.md").read_text("utf-8")
     cells = (row.split("|")[2] for row in table.splitlines() if row.startswith("|"))
     listed = set(re.findall(r"`(\w+)`", " ".join(cells)))
     folders = "callbacks", "strategies", "lightning_sgd/_run"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 
 import pytest
 
@@ -22,10 +23,43 @@ def test_included_tables_are_up_to_date(pages, tables):
 
 
 def test_an_outdated_table_is_replaced(tables, tmp_path):
-    (tmp_path / "result.md").write_text("new\n")
+    new = "new, by lightning-sgd 1.2.3"
+    (tmp_path / "result.md").write_text(f"{new}\n")
     text = "a\n<!-- include: result.md -->\n\n{}\n\n<!-- /include -->\nb\n"
     (tmp_path / "page.md").write_text(2 * text.format("old"))
-    assert tables.refreshed(tmp_path / "page.md") == 2 * text.format("new")
+    assert tables.refreshed(tmp_path / "page.md") == 2 * text.format(new)
+
+
+def test_a_result_keeps_its_version_until_it_changes(tables, tmp_path, monkeypatch):
+    versions = tables.versions
+    assert versions.RECORD.read_text("utf-8") == versions.refreshed_record(), "run `make tables`"
+    monkeypatch.setattr(versions, "RESULTS", tmp_path)
+    monkeypatch.setattr(versions, "RECORD", tmp_path / "versions.json")
+    table = tmp_path / "study.md"
+    table.write_text("| 1 |")
+    versions.RECORD.write_text("{}")
+    monkeypatch.setattr("lightning_sgd.__version__", "1.0.0")
+    versions.RECORD.write_text(versions.refreshed_record())
+    monkeypatch.setattr("lightning_sgd.__version__", "2.0.0")
+    assert versions.stamped("| 1 |", "study") == "| 1 |\n\nMeasured with lightning-sgd 1.0.0."
+    table.write_text("| 2 |")
+    assert versions.version_of("study") == "2.0.0"
+
+
+def test_no_result_is_shown_twice(pages):
+    shown = re.findall(r"<!-- include: \S*results/(\S+) -->", "".join(pages.values()))
+    assert shown
+    assert [name for name, count in Counter(shown).items() if count > 1] == []
+
+
+def test_only_versions_of_figures_and_stored_data_name_an_earlier_release(pages, root):
+    changelog = (root / "CHANGELOG.md").read_text(encoding="utf-8")
+    earlier = "|".join(map(re.escape, re.findall(r"^## (\S+) \(", changelog, re.M)))
+    allowed = re.compile(
+        r"^(Measured with )?lightning-sgd .*$|<br>[\d. and]+ \||(?s:^### Stored data$.*?^#)", re.M
+    )
+    for page, text in pages.items():
+        assert not re.findall(rf".*(?<![\d.])(?:{earlier})\b.*", allowed.sub("", text)), page
 
 
 def test_pages_use_no_markup_that_github_cannot_render(pages):
@@ -83,9 +117,12 @@ def test_the_readme_counts_the_papers(pages, tables, root):
         )
 
 
-def test_the_page_of_monitors_starts_with_all_of_them(pages, root):
-    listed = re.findall(r"^\|.*\| \[`(\w+)`\]", pages[root / "docs/monitors.md"], re.MULTILINE)
-    assert sorted(listed) == sorted(x.name for x in plugins() if x.name.endswith("Monitor"))
+def test_a_symptom_leads_to_every_method_and_monitor(pages, root):
+    page = pages[root / "docs/how_to_choose.md"]
+    table = page.partition("\n## ")[0]
+    assert [x.key for x in CATALOGUE if f"(methods/{x.key}.md)" not in table] == []
+    monitors = (x.name for x in plugins() if x.name.endswith("Monitor"))
+    assert [name for name in monitors if f"[`{name}`]" not in table] == []
 
 
 def test_the_index_leads_to_every_guide(pages, root):

@@ -22,10 +22,10 @@ from lightning_sgd.cli.entry import _own_parser
 EXPORTED = [*lightning_sgd.__all__, *lightning_sgd.ESTIMATORS, "ParamGroupsMixin"]
 MODULES = """
 builtins collections collections.abc
-torch.amp torch.distributed torch.distributed.fsdp torch.distributed.tensor torch.nn.utils.rnn torch.optim
-torch.optim.lr_scheduler torch.utils.data
+torch.amp torch.distributed torch.distributed.fsdp torch.distributed.tensor torch.nn torch.nn.utils.rnn
+torch.optim torch.optim.lr_scheduler torch.utils.data
 lightning.pytorch lightning.pytorch.callbacks lightning.pytorch.cli lightning.pytorch.loggers lightning.pytorch.plugins
-lightning.pytorch.strategies lightning_sgd.strategies._comm.failures
+lightning.pytorch.strategies lightning.pytorch.tuner lightning_sgd.strategies._comm.failures
 """
 """Those whose classes the manual names without their module."""
 OTHER_NAMES = """

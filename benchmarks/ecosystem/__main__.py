@@ -1,4 +1,4 @@
-"""Fill the table of libraries in docs/compatibility.md; ``make ecosystem`` installs them and runs this."""
+"""Try the plug-ins in the libraries of docs/compatibility.md; ``make ecosystem`` installs them and runs this."""
 
 from __future__ import annotations
 
@@ -26,7 +26,6 @@ from benchmarks._shared import argument_parser, publish, table_head
 from benchmarks.ecosystem.cells import CELLS, GOOD, judge
 from benchmarks.ecosystem.libraries import LIBRARIES
 
-TABLE = Path(__file__).parents[2] / "docs" / "results" / "ecosystem.md"
 RUNS = Path("runs", "ecosystem").absolute()
 
 
@@ -70,7 +69,7 @@ def main() -> None:
     for name in LIBRARIES:
         subprocess.run([sys.executable, "-m", __package__, "--library", name], check=True)
         verdicts[name] = json.loads((RUNS / name / "verdicts.json").read_text(encoding="utf-8"))
-    publish(TABLE, table(verdicts))
+    publish(RUNS / "ecosystem.md", table(verdicts))
     cells = [text for row in verdicts.values() for text in row.values()]
     print(f"{cells.count(GOOD)} of {len(cells)} cells are good. The output of each is in {RUNS}.")
     has_failure = any(text.startswith("failed") for text in cells)

@@ -1,4 +1,15 @@
-"""What the gradient norms of a run say about spikes, clipping and divergence."""
+"""What the gradient norms of a run say about spikes, clipping and divergence.
+
+The suggested clipping value is the 95th percentile of the norms that are no spikes. The first steps often set it,
+so it is lowered to the geometric mean of each large spike and the median before it, but not below the median of the
+run. A spike is large from twice that median on, and from a twentieth of the largest spike. The message reports the
+spikes above 1.5 times the value. It warns if one of them is 16 times the median before it, and 16 times the median of
+the run or of its last 64 steps, since norms also jump when a plateau ends. The limit lies above 14, which healthy runs
+of twelve architectures reached when it was chosen. Without such a spike, a value that would clip more than 10% of the
+steps is replaced by the 95th percentile.
+
+A norm has grown before a divergence if the last finite one was a spike, or 100 times the median.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,13 @@
-"""What the scores say about corrupt samples, wrong labels and hard classes."""
+"""What the scores say about corrupt samples, wrong labels and hard classes.
+
+Among samples with class labels, a group stands out if a gap in the sorted scores is 1.5 times as wide as a smooth tail
+would make it, after allowing for sampling noise. A class is hard if it has fewer than half of the samples, and its
+median exceeds 90% of the other scores. Each hard class is judged apart, and other gaps count only above half of the
+lowest such median, since samples that resemble a rare class form a group too.
+
+Batch normalization spreads a NaN over its batch, so the monitor loads the failed samples, up to 1,024, and names those
+whose data contain NaN or infinity.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,18 @@
-"""The mean loss of every sample and its relative loss, equal on all ranks."""
+"""The mean loss of every sample and its relative loss, equal on all ranks.
+
+The relative loss is 1 + (loss − running mean) / (running mean of the magnitude). For positive losses, that is the loss
+divided by the running mean. It also suits losses that can be negative, such as a log-likelihood.
+
+A relative loss uses running means that include its own batch, over all ranks. A loss enters later means with at most
+100 times their magnitude, so that one outlier hides no others. A batch whose indices fill more than half of their
+range, or a single sample that follows the last one, uses the means at their lowest point so far. Visits before a term
+is corrected count relative to their overall mean.
+
+Losses stay on the device, and are gathered every 256 batches and at each epoch, measurement and checkpoint; other steps
+do not communicate. They synchronize only for a check, for the first 16 changes of a weight, for an untraced tensor or
+token count in the loss, for a mean over padding, or where the step indexes with a mask. If one of a loss's terms is a
+weighted sum, and there are at most eight, each term adds 4 bytes per sample until the first batch of another size.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Choose the matrices that each measurement of a rank monitor covers, and estimate its cost."""
+"""Choose the matrices that each measurement of a rank monitor covers, and estimate its cost.
+
+The first and final measurements cover all matrices. If the budget is tight, those in between take layers in rotation,
+down to about a quarter of the work. Means and heat map then use each layer's latest value, so they can lag.
+``log_bound`` disables rotation.
+"""
 
 from __future__ import annotations
 

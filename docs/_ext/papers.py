@@ -6,6 +6,8 @@ import json
 from statistics import fmean, median
 from typing import TYPE_CHECKING, NamedTuple
 
+from versions import version_of
+
 from lightning_sgd._claims import CLAIMS, Claim
 from lightning_sgd._claims.monitors import distance, forecast_error
 from lightning_sgd._claims.ranks import COMPENSATED, overlap, ring, vote
@@ -17,7 +19,14 @@ from lightning_sgd.catalogue import find
 if TYPE_CHECKING:
     from pathlib import Path
 
-HEADER = ("Paper", "Headline", "Class and command", "Ours", "Control", "Verdict and likely cause")
+HEADER = (
+    "Paper",
+    "Headline",
+    "Class, command and version",
+    "Ours",
+    "Control",
+    "Verdict and likely cause",
+)
 
 
 class Cell:
@@ -78,10 +87,11 @@ def table(folder: Path) -> Verdicts:
         claim, method = row.claim, find(row.method)
         assert method is not None, row.method
         content = json.loads(result_file(folder, claim.script).read_text(encoding="utf-8"))
+        card = f"[`{row.plugin}`](methods/{claim.method}.md)"
         cells = (
             f"[{cited(method.paper.authors)}, {method.paper.year}]({method.paper.url})",
             claim.text,
-            f"[`{row.plugin}`](methods/{claim.method}.md)<br>`{command(claim.script)}`",
+            f"{card}<br>`{command(claim.script)}`<br>{version_of(claim.script)}",
             row.ours(content),
             row.control(content),
         )
@@ -254,7 +264,8 @@ HEADLINES = (
         *("gossip_pga", "Ranks stay closer together", "GossipPGAStrategy"),
         Cell("{:.1f}%; consensus distance {:.2f}", *_ring("Gossip-PGA, H = 6")),
         Cell("Gossip: {:.1f}%; {:.2f}. DDP: {:.1f}%", *_ring("gossip"), _ring("DDP")[0]),
-        "A ring of four ranks mixes well by itself. The effect appears on 50 simulated ranks, below.",
+        "A ring of four ranks mixes well by itself. "
+        "The effect appears on [50 simulated ranks](experiments/gossip_pga.md).",
     ),
     Headline(
         *("hogwild", "With a 1/t learning rate", "DiminishingLR"),
@@ -307,7 +318,8 @@ HEADLINES = (
             *(over(fmean, "found", trigger=trigger) for trigger in ("patch", "blended")),
         ),
         Cell("Flags {:.0%} of clean models", over(fmean, "stands_out", trigger="none")),
-        "Noise rarely forms a white patch. Such triggers are detected on the 8 × 8 digits, below.",
+        "Noise rarely forms a white patch. "
+        "Such triggers are detected on the [8 × 8 digits](experiments/noise_titration.md).",
     ),
     Headline(
         *("tangent_kernel", "The error of a wide network", "TangentKernelMonitor"),

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from strategy_losses import factor, percent, ratio
 
 if TYPE_CHECKING:
-    from gains import Results
+    from strategy_losses import Results
 
 STUDY = "skewed_data"
 MODELS = ("MLP", "GRU")

@@ -1,23 +1,18 @@
-"""The loss of each strategy relative to DDP's: the tables of ``evidence.md``, and the sentence that leads each card."""
+"""The loss of each strategy relative to DDP's, from the results of the studies."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from lightning_sgd._claims.record import of_study
+from lightning_sgd._claims.record import Query, of_study
 
 if TYPE_CHECKING:
-    from gains import Results
+    from pathlib import Path
 
 STUDY = "other_models"
-MODELS = {
-    "CNN": "a CNN",
-    "LSTM": "an LSTM",
-    "MLP": "an MLP",
-    "Factorization": "a matrix factorization",
-    "Regression": "a linear regression",
-}
+MODELS = ("CNN", "LSTM", "MLP", "Factorization", "Regression")
 HEADER = ("Strategy", *MODELS, "Fewer bytes")
 STRATEGIES = {
     "local_sgd": ("local_sgd", "local_sgd"),
@@ -31,12 +26,25 @@ STRATEGIES = {
     "filter": ('ByzantineStrategy("filter")', "byzantine"),
 }
 """The name and the card, by the setting's name in the study."""
-CARDS = tuple(dict.fromkeys(card for _, card in STRATEGIES.values()))
 EIGHT_HEADER = ("Strategy", "Period", "MLP", "Factorization")
 EIGHT_RANKS = {
     "local_sgd": ("`local_sgd`", "2"),
     "local_sgd_int2": ("`local_sgd_int2`", "4"),
 }
+
+
+class Results:
+    """The result files of the studies in a folder."""
+
+    def __init__(self, folder: Path) -> None:
+        self.studies: dict[str, Any] = {
+            file.stem.removeprefix("study_"): json.loads(file.read_text(encoding="utf-8"))
+            for file in folder.glob("study_*.json")
+        }
+
+    def __call__(self, study: str, query: Query) -> float:
+        """Compute a number."""
+        return query(self.studies[study])
 
 
 def percent(ratio: float) -> str:
@@ -87,19 +95,3 @@ def eight_rows(results: Results) -> Iterator[list[str]]:
     for setting, titles in EIGHT_RANKS.items():
         methods = (f"{model}, 8 ranks; {setting}" for model in EIGHT_HEADER[2:])
         yield [*titles, *(percent(ratio(results, STUDY, method)) for method in methods)]
-
-
-def lead(results: Results, card: str) -> str:
-    """Give the range and the worst model of each of a card's settings."""
-    conditions = (
-        "This is the test loss relative to DDP's on [five small models](../evidence.md#choosing-a-strategy), "
-        "with four ranks, IID data, equal steps and DDP's learning rate:"
-    )
-    lines = [conditions, ""]
-    for setting, (name, own_card) in STRATEGIES.items():
-        if own_card == card:
-            losses = ratios(results, setting)
-            worst = MODELS[max(losses, key=losses.__getitem__)]
-            extent = loss_extent(results, setting)
-            lines.append(f"- `{name}`: **{extent}**. The model with the largest gap is {worst}.")
-    return "\n".join(lines)

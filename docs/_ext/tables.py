@@ -21,30 +21,28 @@ from docutils.core import publish_doctree
 from lightning.pytorch import LightningModule
 
 import lightning_sgd
-from lightning_sgd._claims import CLAIMS, WITHOUT_CLAIM
-from lightning_sgd._claims.tables import claims_table
 from lightning_sgd._run.metric_keys import DUPLICATE_KEYS
-from lightning_sgd.catalogue import CATALOGUE, GROUPS, Group, Method, find, plugins
+from lightning_sgd.catalogue import CATALOGUE, GROUPS, Group, Method, plugins
 
 sys.path.insert(0, str(Path(__file__).parent))  # the tests load this file by its path
-import gains
-import goals
+import headlines
 import papers
 import plan_validation
 import skewed_data
 import strategy_losses
+import versions
 
 DOCS = Path(__file__).resolve().parents[1]
 INCLUDE = re.compile(r"^(<!-- include: (\S+) -->\n).*?^(<!-- /include -->)", re.M | re.S)
 SHARDING = "sharded parameters: "
-PAIRS = "strategy: "
-COMBINATIONS = "all monitors and settings: "
-"""Beginnings of the features that have tables of their own."""
-HEADINGS = {
-    "optimizer": "Optimizers",
-    "lr_scheduler": "Schedulers",
-    "callback": "Callbacks",
-    "strategy": "Strategies",
+"""The beginning of the features that are ways to shard parameters."""
+KINDS = {
+    "optimizer": "Optimizer",
+    "lr_scheduler": "Scheduler",
+    "strategy": "Strategy",
+    "monitor": "Monitor",
+    "callback": "Callback",
+    "model": "Model",
 }
 API_SECTIONS = (
     *CATALOGUE,
@@ -52,8 +50,6 @@ API_SECTIONS = (
     Group(title="LightningCLI", symbols=("ParamGroupsMixin",)),
     Group(title="Estimators", symbols=lightning_sgd.ESTIMATORS),
 )
-SIGNS = {"works": "✓", "refused": "rejected", "": "–"}
-WORDS = {"works": "tested", "refused": "rejected", "": "no test"}
 OWN_ROWS = {
     "HardSampleMonitor": (
         "hard_samples",
@@ -76,32 +72,29 @@ def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 def overview() -> str:
-    """Make the README's tables of methods, one per kind."""
-    rows = {heading: list(map(_overview_row, methods)) for heading, methods in _by_kind().items()}
-    rows["Monitors"][:0] = (
-        [f"[`{name}`](docs/{guide}.md)", summary, ", ".join(keywords)]
+    """Make the README's table of classes, in the order of their kinds."""
+    rows = [
+        [f"[`{name}`](docs/{guide}.md)", KINDS["monitor"], summary, ", ".join(keywords)]
         for name, (guide, summary, keywords) in OWN_ROWS.items()
-    )
-    header = "Class", "What it does", "Keywords"
-    return "\n".join(f"### {heading}\n\n{table(header, x)}" for heading, x in rows.items())
+    ]
+    rows += map(_overview_row, CATALOGUE)
+    order = list(KINDS.values())
+    rows.sort(key=lambda row: order.index(row[1]))
+    return table(["Class", "Kind", "What it does", "Keywords"], rows)
 
 
 def _overview_row(method: Method) -> list[str]:
     names = [plugin.name for plugin in method.plugins]
     taken = {word for name in OWN_ROWS.keys() & names for word in OWN_ROWS[name][-1]}
     link = f"[{_quoted(x for x in names if x not in OWN_ROWS)}]({method.card})"
-    return [link, method.summary, ", ".join(x for x in method.keywords if x not in taken)]
+    keywords = ", ".join(x for x in method.keywords if x not in taken)
+    return [link, KINDS[_kind(method)], method.summary, keywords]
 
 
-def _by_kind() -> dict[str, list[Method]]:
-    headings = {
-        "Optimizers and schedulers": {"optimizer", "lr_scheduler"},
-        "Distributed strategies": {"strategy"},
-        "Monitors": {"monitor"},
-        "Training callbacks": {"callback"},
-        "Models": {"model"},
-    }
-    return {title: [m for m in CATALOGUE if _kind(m) in kinds] for title, kinds in headings.items()}
+def contents() -> str:
+    """Repeat the index's table of pages, with links that start from the README."""
+    lines = (DOCS / "index.md").read_text(encoding="utf-8").splitlines()
+    return "\n".join(line for line in lines if line.startswith("|")).replace("](", "](docs/")
 
 
 def _kind(method: Method) -> str:
@@ -123,95 +116,36 @@ def _source_file(value: Any) -> str:
     return Path(inspect.getfile(value)).resolve().relative_to(DOCS.parent).as_posix()
 
 
-def loss_range(card: str) -> str:
-    """Make the lines with which a strategy's card gives its loss relative to DDP's."""
-    return strategy_losses.lead(gains.Results(DOCS / "results"), card)
-
-
-def gallery() -> str:
-    """Make a table per kind, with each method's card, results, paper and example plot."""
-    return "\n".join(
-        f"### {heading}\n\n" + table(["Method", "Example run"], map(_gallery_row, methods))
-        for heading, methods in _by_kind().items()
+def rejected() -> str:
+    """Make the table of features that some plug-ins reject, other than ways to shard parameters."""
+    rows = (
+        [feature, names]
+        for feature, statuses in _tested().items()
+        if not feature.startswith(SHARDING) and (names := _with_status(statuses, "refused"))
     )
+    return table(["Feature", "Rejected by"], rows)
 
 
-def _gallery_row(m: Method) -> list[str]:
-    links = f"[Results](experiments/{m.key}.md), [paper]({m.paper.url}) ({m.paper.year})"
-    text = f"**[{m.title}](methods/{m.key}.md)**. {m.summary}<br>Keywords: {', '.join(m.keywords)}.<br>{links}"
-    return [text, f'<img src="_static/{m.key}.png" alt="Plot of {m.example}" width="300">']
+def sharding() -> str:
+    """Make the table of the ways to shard parameters."""
+    rows = (
+        [
+            feature.removeprefix(SHARDING),
+            _with_status(statuses, "works"),
+            _with_status(statuses, "refused") or "–",
+        ]
+        for feature, statuses in _tested().items()
+        if feature.startswith(SHARDING)
+    )
+    return table(["Sharding", "Tested with", "Rejected by"], rows)
 
 
-def compatibility(pairs: Mapping[str, Mapping[str, str]]) -> str:
-    """Say for each kind of plug-in which features work with all of them, and tabulate the exceptions."""
-    parts = []
-    for kind, heading in HEADINGS.items():
-        names = [plugin.name for plugin in plugins(kind)]
-        common = []
-        exceptions = []
-        for feature, statuses in pairs.items():
-            if feature.startswith((SHARDING, PAIRS, COMBINATIONS)) or not statuses.keys() & names:
-                continue
-            if all(statuses.get(name) == "works" for name in names):
-                common.append(feature)
-            else:
-                exceptions.append([feature, _summarize(names, statuses)])
-        parts.append(f"### {heading}\n\nThese are {_quoted(names)}.\n")
-        parts.append(f"Each of them is tested for: {'; '.join(sorted(common, key=str.lower))}.\n")
-        if exceptions:
-            parts.append(table(["Other features", heading], exceptions))
-    return "\n".join(parts)
-
-
-def _summarize(names: Sequence[str], statuses: Mapping[str, str]) -> str:
-    """Say what holds for most plug-ins, and name the others."""
-    groups: dict[str, list[str]] = {}
-    for name in names:
-        groups.setdefault(WORDS[statuses.get(name, "")], []).append(name)
-    usual, *others = sorted(groups, key=lambda word: -len(groups[word]))
-    exceptions = [f"{_quoted(groups[word])}: {word}" for word in others]
-    return "; ".join([*exceptions, f"{'the others' if others else 'all'}: {usual}"])
-
-
-def with_strategies(pairs: Mapping[str, Mapping[str, str]], beginning: str) -> str:
-    """Name the plug-ins that work under every strategy, and give each of the others a sentence."""
-    strategies = [plugin.name for plugin in plugins("strategy")]
-    by_strategy = {name: pairs.get(f"{beginning}`{name}`", {}) for name in strategies}
-    common = []
-    exceptions = []
-    for name in _in_order(by_strategy.values()):
-        statuses = {strategy: each.get(name, "") for strategy, each in by_strategy.items()}
-        if set(statuses.values()) == {"works"}:
-            common.append(name)
-        else:
-            exceptions.append(f"- `{name}` with {_summarize(strategies, statuses)}.")
-    sentence = f"These pass under every strategy: {_quoted(common)}."
-    return "\n".join([sentence, "", *exceptions])
-
-
-def _in_order(statuses: Iterable[Mapping[str, str]]) -> list[str]:
-    """List the plug-ins that have a status. Optimizers come first, since most readers look for them."""
-    kinds = {plugin.name: plugin.kind for plugin in plugins()}
-    names = {name for each in statuses for name in each}
-    return sorted(names, key=lambda name: (kinds[name] != "optimizer", kinds[name], name))
+def _with_status(statuses: Mapping[str, str], status: str) -> str:
+    return _quoted(name for name, each in statuses.items() if each == status)
 
 
 def _quoted(names: Iterable[str]) -> str:
     return ", ".join(f"`{name}`" for name in names)
-
-
-def by_plugin(pairs: Mapping[str, Mapping[str, str]], beginning: str) -> str:
-    """Make the table of some features, such as ways to shard parameters: one row per plug-in, one column per way."""
-    ways = {
-        feature.removeprefix(beginning): statuses
-        for feature, statuses in pairs.items()
-        if feature.startswith(beginning)
-    }
-    rows = (
-        [f"`{name}`", *(SIGNS[statuses.get(name, "")] for statuses in ways.values())]
-        for name in _in_order(ways.values())
-    )
-    return table(["Plug-in", *ways], rows)
 
 
 def metric_keys() -> str:
@@ -274,21 +208,6 @@ def _is_explained(declared: str, keys: Iterable[str]) -> bool:
     """Compare ``a/*`` with ``a/<layer>``: both stand for any text."""
     patterns = (re.sub(r"<.+?>|\\\*", ".+", re.escape(key)) for key in keys)
     return any(re.fullmatch(pattern, declared) for pattern in patterns)
-
-
-def claims(results: Path) -> str:
-    """Make the table of the claims that are no paper's headline, from the results of the reproductions."""
-    missing = (
-        f"- [{method.title}](methods/{key}.md): {reason}."
-        for key, reason in WITHOUT_CLAIM.items()
-        if (method := find(key))
-    )
-    headlines = [row.claim for row in papers.HEADLINES]
-    others = [claim for claim in CLAIMS if claim not in headlines]
-    table = claims_table(others, results, card="experiments/{}.md")
-    return "\n".join(
-        [table.summary(), "", table.as_markdown(), "Not in the table:", "", *missing, ""]
-    )
 
 
 def verdicts(results: Path) -> str:
@@ -361,7 +280,7 @@ def _attributes_in_manual() -> set[str]:
 
 def manual() -> list[Path]:
     """Return the pages whose names are public: the README, the guides, the API reference and the cards."""
-    guides = [x for x in DOCS.glob("*.md") if x.name not in {"internals.md", "upgrading.md"}]
+    guides = [x for x in DOCS.glob("*.md") if x.name != "internals.md"]
     return [DOCS.parent / "README.md", *sorted(guides), *sorted(DOCS.glob("methods/*.md"))]
 
 
@@ -369,33 +288,30 @@ def _tested() -> dict[str, dict[str, str]]:
     return json.loads((DOCS / "compatibility.json").read_text(encoding="utf-8"))
 
 
+def _of_study(header: Sequence[str], rows: Callable[..., Iterable[list[str]]], study: str) -> str:
+    results = strategy_losses.Results(versions.RESULTS)
+    return versions.stamped(table(header, rows(results)), f"study_{study}")
+
+
 GENERATED: Mapping[str, Callable[[], str]] = {
     "api": api,
-    "claims": lambda: claims(DOCS / "results"),
-    "combinations": lambda: with_strategies(_tested(), COMBINATIONS),
-    "compatibility": lambda: compatibility(_tested()),
-    "eight_ranks": lambda: table(
-        strategy_losses.EIGHT_HEADER, strategy_losses.eight_rows(gains.Results(DOCS / "results"))
+    "contents": contents,
+    "eight_ranks": partial(
+        _of_study, strategy_losses.EIGHT_HEADER, strategy_losses.eight_rows, strategy_losses.STUDY
     ),
-    "gains": lambda: table(gains.HEADER, gains.rows(DOCS / "results")),
-    "gallery": gallery,
-    "goals": lambda: table(goals.HEADER, goals.rows(DOCS / "results")),
-    "headlines": lambda: goals.headlines(DOCS / "results"),
+    "headlines": partial(headlines.headlines, versions.RESULTS),
     "metric_keys": metric_keys,
     "overview": overview,
-    "papers": lambda: verdicts(DOCS / "results"),
-    "plan_validation": lambda: table(
-        plan_validation.HEADER, plan_validation.rows(DOCS / "results")
+    "papers": partial(verdicts, versions.RESULTS),
+    "plan_validation": lambda: versions.stamped(
+        table(plan_validation.HEADER, plan_validation.rows(versions.RESULTS)), "netlab_text"
     ),
-    "sharding": lambda: by_plugin(_tested(), SHARDING),
-    "skewed_data": lambda: table(
-        skewed_data.HEADER, skewed_data.rows(gains.Results(DOCS / "results"))
+    "rejected": rejected,
+    "sharding": sharding,
+    "skewed_data": partial(_of_study, skewed_data.HEADER, skewed_data.rows, skewed_data.STUDY),
+    "strategy_losses": partial(
+        _of_study, strategy_losses.HEADER, strategy_losses.rows, strategy_losses.STUDY
     ),
-    "strategies": lambda: with_strategies(_tested(), PAIRS),
-    "strategy_losses": lambda: table(
-        strategy_losses.HEADER, strategy_losses.rows(gains.Results(DOCS / "results"))
-    ),
-    **{f"losses/{card}": partial(loss_range, card) for card in strategy_losses.CARDS},
     **{f"source/{method.key}": partial(source_links, method) for method in CATALOGUE},
 }
 
@@ -406,18 +322,23 @@ def pages() -> list[Path]:
     return [DOCS.parent / "README.md", *sorted(page for p in patterns for page in DOCS.glob(p))]
 
 
+def _result(file: Path) -> str:
+    return versions.stamped(file.read_text(encoding="utf-8"), file.stem)
+
+
 def refreshed(page: Path) -> str:
     """Return the text of a page with its tables brought up to date."""
 
     def fill(match: re.Match[str]) -> str:
         opening, source, closing = match.groups()
         generate = GENERATED.get(source)
-        text = generate() if generate else (page.parent / source).read_text(encoding="utf-8")
+        text = generate() if generate else _result(page.parent / source)
         return f"{opening}\n{text.strip()}\n\n{closing}"
 
     return INCLUDE.sub(fill, page.read_text(encoding="utf-8"))
 
 
 if __name__ == "__main__":
+    versions.RECORD.write_text(versions.refreshed_record(), encoding="utf-8")
     for page in pages():
         page.write_text(refreshed(page), encoding="utf-8")

@@ -111,15 +111,14 @@ class Verdicts:
         return table
 
 
-def claims_table(claims: Sequence[Claim], folder: Path, card: str | None = None) -> Verdicts:
-    """Judge claims by the results in a folder; ``card`` is the address of a method's page, with a place for its key."""
+def claims_table(claims: Sequence[Claim], folder: Path) -> Verdicts:
+    """Judge claims by the results in a folder."""
     rows = []
     for claim in claims:
         method = find(claim.method)
         judgement = claim.judge_results(folder)
         assert method is not None, claim.method
-        title = f"[{method.title}]({card.format(method.key)})" if card else method.title
-        cells = (title, claim.text, f"{judgement.found} (`{claim.script}`)")
+        cells = (method.title, claim.text, f"{judgement.found} (`{claim.script}`)")
         rows.append(Row(cells, judgement.verdict, judgement.reason and f": {judgement.reason}"))
     return Verdicts("claim", ("Method", "The paper claims", "We found", "Reproduced?"), rows)
 

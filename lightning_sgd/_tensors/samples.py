@@ -1,4 +1,16 @@
-"""Count, compare and select the samples of a batch."""
+"""Count, compare and select the samples of a batch.
+
+The size that a loader declares is the ``batch_size`` of its batch sampler, of itself, or of its sampler. The number of
+samples in a batch is the first of these that applies:
+
+1. The number of packed sequences in a single row with ``position_ids`` or ``cu_seq_lens_q``, as
+   ``DataCollatorWithFlattening`` makes it.
+2. The batch's attribute ``batch_size`` or ``num_graphs``, as in PyTorch Geometric.
+3. The declared size, if some field has that many rows. A declared 1 counts only if torch's own ``DataLoader`` collates.
+4. Without a declared size, the first dimension on which all fields agree.
+5. For an incomplete batch, the first dimension below the declared size.
+6. The declared size, if torch's own ``DataLoader`` collates.
+"""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ Many published methods are a pre-aggregation, a rule and a setting of the strate
 - MinMax(by_sum=True): the attack min-sum. OptimalFactor(rule, "ipm"): fall of empires with the best factor.
 
 Worker momentum is ``worker_momentum`` of :class:`~lightning_sgd.ByzantineStrategy`.
-``docs/experiments/byzantine.md`` says where ours differ from the papers.
+``docs/methods/byzantine.md`` says where ours differ from the papers.
 """
 
 from lightning_sgd.aggregation._aggregator import (

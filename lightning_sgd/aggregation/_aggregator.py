@@ -7,6 +7,14 @@ the same object works in a single process and on ranks that each hold a shard of
     kept, f = rule.keep(squared_row_norms(rows))           # a shard's norms add up over the ranks
     matrix = rule.mixing(row_gram(rows[kept], rule.reference), f)   # so do its Gram matrices
     result = rule.reduce(combine(matrix, block[kept]), f)  # any block of columns
+
+A Gram-matrix rule maps an n × n float64 matrix to n weights. Pre-aggregations are small matrices too, so ``nnm+krum``
+combines the rows only once. A coordinate-wise rule maps a block of columns to one row, using pruned sorting networks.
+Both can be sharded across ranks, because the shards' Gram matrices add up.
+
+To avoid cancellation, rows are centered on the row of median norm and blocks are accumulated in float64. Extra memory
+stays below one copy of the rows. Blocks have 2¹⁵ columns on a CPU, and more on a GPU. Only the n norms and the n × n
+matrix leave the GPU, once each.
 """
 
 from __future__ import annotations

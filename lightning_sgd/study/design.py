@@ -63,7 +63,7 @@ class Method:
 
 @dataclass(frozen=True)
 class Study:
-    """The content of a study file; ``docs/command_line.md`` describes its keys."""
+    """The content of a study file; ``docs/studies.md`` describes its keys."""
 
     name: str
     config: Config

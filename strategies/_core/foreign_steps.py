@@ -1,4 +1,12 @@
-"""Tell the inner loops of meta-learning from training with an optimizer which the Trainer does not know."""
+"""Tell the inner loops of meta-learning from training with an optimizer which the Trainer does not know.
+
+Until an optimizer of the Trainer has stepped, another one that moves its weights may be the one that trains the model.
+So strategies that average weights count its steps, after comparing checksums. The first step of the Trainer's optimizer
+takes these counts back, unless they have led to an exchange, in which case it warns. From then on, other optimizers are
+ignored, also after a resume. A warning follows if they step for 32 batches longer than in any earlier inner loop, or
+for longer than that loop when training ends. If another optimizer steps parameters that are in none of the Trainer's
+optimizers, their checksums are compared in up to four batches, and a change causes a warning.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator

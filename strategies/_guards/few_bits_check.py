@@ -1,4 +1,8 @@
-"""Warn if rounds of few bits are unstable, or destroy the zeros or bounds of a parameter."""
+"""Warn if rounds of few bits are unstable, or destroy the zeros or bounds of a parameter.
+
+Rank 0 follows 64 weights of each parameter. It warns if rounds reverse each other and grow eightfold, or destroy zeros
+or bounds that the local steps keep.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Notice an optimizer that steps its own copy of the weights, or sends its updates to the other ranks."""
+"""Notice an optimizer that steps its own copy of the weights, or sends its updates to the other ranks.
+
+If the first two steps that move the weights leave equal weights from different gradients, an optimizer that sends its
+weights is rejected. One that sends something else of that size gets a warning.
+"""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence

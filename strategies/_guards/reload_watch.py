@@ -1,4 +1,19 @@
-"""Collect the evidence of a load, and let the ranks agree on it."""
+"""Collect the evidence of a load, and let the ranks agree on it.
+
+To notice a rollback, each step samples the weights that the optimizer steps from, after ``on_before_optimizer_step``;
+validations and checkpoints sample theirs too. A sample has 32 elements and a checksum of one line of each parameter
+that is or was trainable, and the last 32,768 hashes are kept. Restoring the previous step's weights counts as a
+rollback, unless a gradient was taken in between, as in extragradient. Replicas that return to their own snapshots start
+the next round from their mean, and elastic ones from the state of one of them.
+
+On a GPU, the host does not wait for each sample. A rollback through ``.data``, or by hand beside a hook that writes
+weights in every step, is noticed before the next round, which then starts anew from the mean of the ranks.
+``byzantine`` and ``stochastic_sign`` notice it within 128 steps.
+
+A load can be missed. If the shared weights have four times the norm of a replica's, or the displacement is not finite,
+a compressed round is repeated exactly and drops its error feedback. This does not undo outer momentum, and does not
+apply to the anchor of Overlap-Local-SGD.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,11 @@
 
 The others may be waiting for it in any collective of the steps in between, also in those of the user's code. So it must
 run these steps, and does so on a spare batch. New workers could take longer to start than the grace period lasts.
+
+On several ranks, each keeps a copy of the first batch of every training and validation loader in host memory. It does
+not read a failed loader again before the next epoch. If the loaders of all ranks fail in the same batch, they stop
+before it. ``HardSampleMonitor`` and ``PrioritySampling`` do not score a repeated batch. A loader's error waits 0.2 s
+for a signal, which may reach a worker before its rank.
 """
 
 from __future__ import annotations

@@ -1,4 +1,13 @@
-"""Go back to the start of a validation, so that a checkpoint in its middle resumes exactly."""
+"""Go back to the start of a validation, so that a checkpoint in its middle resumes exactly.
+
+After a signal, each rank leaves before its next batch, or once it has made the collectives that another has started. If
+a rank has no batch left by then, the others finish the validation.
+
+A checkpoint in the middle of a validation holds the state from before it. The partial metrics are not logged, and the
+validation's end hooks are not called. The exception is a callback or module whose start hook has changed the weights,
+as an EMA does: its end hooks are called until the weights are back. After SIGUSR1 that start hook runs again, and the
+validation continues.
+"""
 
 from __future__ import annotations
 

@@ -6,6 +6,10 @@ sent without overlap, and buckets that differ are sent again. The result never d
 
 Messages from one rank to another, whatever gradients it has and in whatever order they arrive: one piece of each
 bucket, in a fixed order; the metadata, which name the buckets that have changed; the pieces of those.
+
+There are up to 16 buckets, and the last layers go first. A rank disables overlap, with a warning, after resending in
+more than two steps plus 10% of all steps. It also defers sending if it lacks a loss or an expected gradient, or
+simulates an attack on its own gradient.
 """
 
 from __future__ import annotations

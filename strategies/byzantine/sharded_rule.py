@@ -1,4 +1,12 @@
-"""A robust rule over ranks that hold one shard of the columns each."""
+"""A robust rule over ranks that hold one shard of the columns each.
+
+Each optimizer step, before unscaling and clipping, does this:
+
+1. Every rank sends shard i of its gradient to rank i. Missing gradients count as zero.
+2. Norms and inner products are summed across ranks in float64. All ranks drop the same non-finite or huge gradients and
+   derive the same weights.
+3. Rank i aggregates its shard and sends it to all.
+"""
 
 from __future__ import annotations
 

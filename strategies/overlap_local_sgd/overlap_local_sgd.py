@@ -1,4 +1,12 @@
-"""Local SGD that averages models during the next round."""
+"""Local SGD that averages models during the next round.
+
+The average is always exactly one round old, regardless of timing.
+
+- With ``outer_optimizer: average``, each fragment has its own anchor and is in flight for a whole period.
+- Under the anchor, the measured factor compares what a rank's own steps moved between two pullbacks with the mean of
+  that, which follows from successive averages. A round in which parameters are frozen, unfrozen or loaded is not
+  measured, and neither is the next.
+"""
 
 from __future__ import annotations
 

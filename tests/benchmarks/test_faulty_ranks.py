@@ -30,9 +30,8 @@ def test_the_card_summarizes_the_published_runs(lab, root):
     controls = [x for s, x in results.items() if s.strategy != "ddp" and not s.fault]
     assert [x["named"] for x in controls] == [{}] * 20
     assert all(set(x["named"]) <= {"2"} for x in runs)
-    card = " ".join((root / "docs/methods/byzantine.md").read_text("utf-8").split())
-    assert f"Of {len(ddp)} faults planted on one of four ranks, {len(harmful)} raised" in card
-    assert f"At the defaults, the rank was named in {len(harmful)} of these" in card
+    readme = (root / "README.md").read_text("utf-8")
+    assert f"for {len(harmful)} of {len(harmful)} simulated faults" in readme
 
 
 @pytest.mark.ranks

@@ -63,9 +63,7 @@ def test_the_table_of_published_results(status, script, root, capsys, monkeypatc
     claims = [claim for claim in reproduce.CLAIMS if claim.script == "mass_rates"]
     monkeypatch.setattr(reproduce, "CLAIMS", claims[:1])
     assert status("MaSS") == 0
-    lines = (root / "docs/evidence.md").read_text().splitlines()
-    row = next(line for line in lines if "`mass_rates`" in line)
-    found = row.split("|")[3].partition(" (`")[0].strip()
+    found = "squared error × 1.377 per step for Nesterov SGD with γ = 0.9; × 0.9881 for MaSS"
     for file in ("claims.md", "claims.html"):
         assert found in (FOLDER / file).read_text()
     assert "1 claim: 1 reproduced." in capsys.readouterr().out

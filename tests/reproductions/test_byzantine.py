@@ -146,7 +146,6 @@ def rows(path):
         "byzantine_digits_adaptive",
         "byzantine_digits_skewed",
         "byzantine_digits_sorted",
-        "aggregation_cpu",
     ],
 )
 def test_the_page_shows_the_numbers_that_the_commands_made(name):

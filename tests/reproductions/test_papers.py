@@ -58,4 +58,4 @@ def test_a_row_by_hand(papers, root):
     rows = papers.table(root / "docs/results").rows
     (row,) = (row for row in rows if row.cells[0].startswith("[Ginsburg et al., 2020]"))
     assert row.cells[3:] == (f"Test loss {ours:.3f}", f"AdamW: {control:.3f}")
-    assert row.cells[2].endswith("`lightning-sgd study text_tuning`")
+    assert "<br>`lightning-sgd study text_tuning`<br>" in row.cells[2]

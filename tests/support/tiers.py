@@ -106,7 +106,7 @@ def methods_of(item):
     parameters = item.callspec.id if hasattr(item, "callspec") else ""
     if chosen := _named_in(parameters, _keys()) | _named_in(parameters, _symbols()):
         return own | chosen | _methods_of_function(item.function)
-    return own | _methods_of_file(item.path)
+    return own | methods_of_file(item.path)
 
 
 def _named_in(text, patterns):
@@ -158,7 +158,7 @@ def _methods_of_function(function):
 
 
 @cache
-def _methods_of_file(path):
+def methods_of_file(path):
     text = path.read_text(encoding="utf-8")
     is_functional = path.is_relative_to(ROOT / "tests" / "functional")
     found = _named_in(text, _functional_imports()) if is_functional else set()

@@ -1,4 +1,7 @@
-"""The last resort for the noise scale: compare the examples of one batch, where no two batches can be compared."""
+"""The last resort for the noise scale: compare the examples of one batch, where no two batches can be compared.
+
+At most 16 features of each layer's input are kept for the backward pass.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Estimate the noise scale from the gradients that the training steps compute anyway."""
+"""Estimate the noise scale from the gradients that the training steps compute anyway.
+
+The noise scale moves on to a later source if its estimate of the squared gradient norm ‖G‖² is significantly negative.
+From step 100 on, it also gives up successive steps if their noise scale is below the batch size, and their correction
+for the updates exceeds a quarter of the variance. It gives them up at any step if the weights oscillate.
+"""
 
 from __future__ import annotations
 

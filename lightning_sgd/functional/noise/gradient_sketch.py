@@ -12,6 +12,8 @@ common for few samples, would waste most of the width. With k buckets for the bl
     Var ‖Sx‖² = (2/k)·Σ_{r ≠ q} Σ_i x_ri²·x_qi² ≤ (2/k)·‖x‖⁴,
 
 which is (2/16k)·‖x‖⁴ for numbers of one size.
+
+Half of the sketch is allocated in proportion to parameter size.
 """
 
 from __future__ import annotations

@@ -5,6 +5,8 @@ normal vector with covariance :math:`K = UU^\top`. So they can be drawn from the
 no direction of the size of the model is needed: each costs :math:`m^2`, and Gram matrices of layers or shards add up.
 This also limits what random directions can detect: if the rows have one length and are orthogonal, their projections
 are independent and normal whatever the law of the coordinates. Any excess kurtosis comes from unequal lengths.
+
+Centering by the sample mean introduces a correlation of −1/(m − 1).
 """
 
 from __future__ import annotations

@@ -9,6 +9,9 @@ Their ratio Tr(Σ)/‖G‖² is the noise scale. Ratios of single estimates are 
 points are divided. Along the gradient, a quadratic model gives for steps of the best size
 
     steps(B) = steps(∞)·(1 + scale/B),     samples(B) = samples(0)·(1 + B/scale).
+
+The error is a jackknife estimate; with two gradients it comes from the spread between measurements. The curvature-aware
+scale, Tr(HΣ)/GᵀHG, would require Hessian-vector products.
 """
 
 from __future__ import annotations

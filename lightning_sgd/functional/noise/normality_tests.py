@@ -2,6 +2,11 @@
 
 All three compare the samples with normal ones of unknown mean and variance, so that neither shift nor scale matters.
 They compute in float64 whatever the type of the samples, and return their results on its device.
+
+Shapiro–Wilk and Jarque–Bera are computed by SciPy on the host, and Anderson–Darling on the device, where it agrees with
+SciPy to 10⁻⁹. A sample needs at least 3 values, and at most 5000 for Shapiro–Wilk. Ties are allowed; constant or
+non-finite rows give NaN. Anderson–Darling p-values use Stephens' approximation, without its rise beyond a statistic of
+153.
 """
 
 from __future__ import annotations

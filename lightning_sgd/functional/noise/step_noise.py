@@ -3,6 +3,28 @@ r"""Signal and noise of the gradient from what a training step computes anyway.
 One step gives unbiased but very noisy estimates of Tr(Σ) and ‖G‖², here called *terms*. They are computed by
 coordinate, summed over steps on the device, and only then divided. Nothing here synchronizes with the host, except
 :func:`mean_noise`.
+
+Each recorded step gives one pair of terms, from its ranks, its micro-batches, the two steps before it, or up to 16
+groups of its examples. They are summed on the device, and the error comes from their spread between steps. The interval
+is widened to cover the spread between measurements, too, because ‖G‖² varies much along a run. Batches of one epoch
+share no sample, which lowers their products by Tr(Σ)/N for N samples; that is added back where the loader shuffles or
+reads all rows in order. Under a mean over tokens, a sample is a sequence.
+
+The product cₖ of two gradients k steps apart is free of their variance, but it underestimates ‖G‖², because the weights
+have moved against the earlier gradient. Under heavy-ball momentum β that move builds up gradually, so it can be
+extrapolated away:
+
+‖G‖² ≈ c₁ + (c₁ − c₂)/β.
+
+Nesterov's method moves by 1 + β times a gradient and then by β², so that β²/(1 + β) takes the place of β.
+
+The relative error is about the curvature times the learning rate, which is small while noise dominates the gradient.
+The estimate has about six times the variance of one product, so it needs hundreds of steps if the noise scale is far
+above the batch size.
+
+Near the edge of stability the weights oscillate within two or three steps. The products then rise with the lag, and the
+estimate of ‖G‖² is far too low. The monitor changes to another source if (c₂ + c₃)/2 − c₁, summed over about 50 steps,
+exceeds four standard errors and an eighth of that estimate.
 """
 
 from __future__ import annotations

@@ -9,6 +9,8 @@ which never grows, unlike a sum. The exponential average replaces 1/n by 1 − �
 The mean of the last half needs to know where the training ends. The ``anytime`` mean does not: it keeps the mean of the
 last complete window, which ends at a power of two, and that of the iterates since. Together they are the iterates after
 2^(k−1) for 2^k ≤ n < 2^(k+1), between the last half and the last three quarters of all.
+
+Beyond 65,536 updates the average is accumulated in blocks, because single updates would be lost to rounding.
 """
 
 from __future__ import annotations

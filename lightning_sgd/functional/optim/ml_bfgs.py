@@ -13,6 +13,20 @@ the same direction reads (Byrd, Nocedal and Schnabel, 1994)
 
 Everything but the products with S and Y is arithmetic on k numbers. What a rank needs from others, if it has a slice of
 the coordinates, are sums of these products.
+
+Sharding therefore adds three all-reduces of at most 2k numbers per block, or five in steps that add a pair.
+
+A pair :math:`(s, y)` with curvature :math:`\mu = s^\top y / s^\top s` is damped to lie within
+:math:`[\sigma_L, \sigma_H]`, where :math:`\tau_0` is 1 − ``damping``:
+
+.. math::
+
+    \hat y = \tau y + (1-\tau) s, \qquad
+    \tau = \begin{cases}
+    \min\big((1-\sigma_L)/(1-\mu),\, \tau_0\big) & \mu \le \sigma_L \\
+    \min\big((\sigma_H-1)/(\mu-1),\, \tau_0\big) & \mu \ge \sigma_H \\
+    \tau_0 & \text{otherwise}
+    \end{cases}
 """
 
 from __future__ import annotations

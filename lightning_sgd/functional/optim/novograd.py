@@ -22,6 +22,12 @@ apex          γ                                  0      see below
 
 γ is 1, or 1 − β₁ with gradient averaging; the paper's form takes 1 in the first step all the same. With
 :math:`a = 1 - \text{dampening}` the last two lines are SGD with momentum, for which torch has a fused kernel.
+
+Without weight decay, a tensor moves at most λ/((1 − β₁)√(1 − β₂)) per step. Each parameter counts its own steps.
+
+On a CPU, PyTorch's fused SGD kernel applies the normalization as dampening, and same-shaped tensors of up to 4,096
+elements are batched. Half precision uses ``foreach``, because torch 2.13's kernel corrupts the momentum there. GPUs
+default to ``foreach`` to avoid synchronization.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Weight rescaling: set the norm of weights whose scale does not matter.
+r"""Weight rescaling: set the norm of weights whose scale does not matter.
 
 Where a normalisation follows a layer, the loss is the same for its weight w as for cw, c > 0, and the gradient at cw is
 1/c of that at w. So w and its gradient g are orthogonal, and every step of SGD with the learning rate η makes w longer,
@@ -8,6 +8,23 @@ Where a normalisation follows a layer, the loss is the same for its weight w as 
 Only the direction of w counts. A step turns it by a multiple of η/‖w‖² with SGD, and of η/‖w‖ with methods such as
 Adam, whose steps do not depend on the size of the gradient: this is the effective learning rate. It falls while w
 grows. Weight decay stops the growth where both are in balance (:func:`equilibrium_norm`); rescaling sets the norm.
+
+For target norm ν, bias :math:`b`, and running mean :math:`m` and variance :math:`v`, a rescaling is
+
+.. math::
+
+    s = \nu / \Vert w \Vert, \qquad w \leftarrow s\,w, \quad b \leftarrow s\,b, \quad m \leftarrow s\,m, \quad
+    v \leftarrow s^2 (v + \epsilon) - \epsilon .
+
+For SGD with learning rate η, decay λ, momentum μ and gradient norm :math:`\hat g` at unit weight norm, the equilibrium
+is
+
+.. math::
+
+    \nu = \left(\frac{\eta\,\hat g^2}{2\lambda(1-\mu)}\right)^{1/4},
+
+where each step rotates :math:`w` by :math:`\sqrt{2\eta\lambda/(1+\mu)}` radians. It is estimated once, at the end of
+the first interval.
 """
 
 from __future__ import annotations

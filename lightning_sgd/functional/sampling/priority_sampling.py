@@ -8,6 +8,10 @@ with the sum V. It is drawn with probability
 and its loss is multiplied by :math:`w_i = (N p_i)^{-\beta}`. With :math:`\beta = 1` the mean of :math:`w_i g_i` over
 draws has the full gradient as its expectation, whatever the scores, if :math:`p_i` is the probability of that very
 draw. :math:`\lambda` bounds the weights by :math:`\lambda^{-\beta}`.
+
+The offset ε is a fraction of the mean score. Draws are stratified, which adds no variance.
+
+For ranks that hold permanent shards of the data, see ``sharded_weights``.
 """
 
 from __future__ import annotations

@@ -16,6 +16,10 @@ gram    float64   1.5e-8
 svd     float32   1.2e-7
 svd     float64   2.2e-16
 ======  ========  ====================
+
+The effective rank depends on small values that a Gram matrix in float32 cannot resolve. Strongly rectangular matrices
+are therefore tried in float32 and repeated in float64 if necessary. Others use float64, unless only thresholded and
+stable ranks are requested.
 """
 
 from __future__ import annotations

@@ -11,6 +11,8 @@ the gradient is ‖w_j‖·(I + u_j·u_jᵀ)·G_j for G_j = (2/π)·Σ_k p_k·(�
 
 With ReLU in place of the absolute value, relu(t) = (t + |t|)/2, and the mixed terms vanish by symmetry:
 L_relu = (L + ½·‖Σ_j ‖w_j‖·w_j − Σ_i v_i‖²)/4.
+
+Autograd would give NaN for parallel neurons.
 """
 
 from __future__ import annotations

@@ -82,7 +82,7 @@ class GrowNet(DistinctHyperparameters, PhasedModule):
     Args:
         in_features: Number of input features [d].
         loss: ``squared_error``, ``binary_logistic``, ``softmax_cross_entropy``, or for ranking ``pairwise_logistic`` or
-            ``generalized_i_divergence``; or a ``BoostingLoss``.
+            ``generalized_i_divergence``; or a subclass of ``BoostingLoss`` from ``functional.boosting``.
         out_features: Number of outputs [O]. For ``softmax_cross_entropy``, the number of classes.
         num_learners: Maximum number of learners, one per stage [K].
         hidden_size: Width of each learner's hidden layers [m]. ``auto`` uses ``in_features``, clamped to [16, 128].
