@@ -20,11 +20,9 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 HEADER = (
-    "Paper",
-    "Headline",
-    "Class, command and version",
-    "Ours",
-    "Control",
+    "Paper and its claim",
+    "Class, experiment and version",
+    "Ours, and the control",
     "Verdict and likely cause",
 )
 
@@ -66,13 +64,6 @@ class Headline(NamedTuple):
         return claim
 
 
-def command(script: str) -> str:
-    """Return the command that runs an experiment."""
-    if script.startswith("study_"):
-        return f"lightning-sgd study {script.removeprefix('study_')}"
-    return f"python examples/reproductions/{script}.py"
-
-
 def cited(authors: str) -> str:
     """Shorten a list of full names as a citation does."""
     listed, others, _ = authors.partition(" et al")
@@ -87,13 +78,12 @@ def table(folder: Path) -> Verdicts:
         claim, method = row.claim, find(row.method)
         assert method is not None, row.method
         content = json.loads(result_file(folder, claim.script).read_text(encoding="utf-8"))
+        paper = f"[{cited(method.paper.authors)}, {method.paper.year}]({method.paper.url})"
         card = f"[`{row.plugin}`](methods/{claim.method}.md)"
         cells = (
-            f"[{cited(method.paper.authors)}, {method.paper.year}]({method.paper.url})",
-            claim.text,
-            f"{card}<br>`{command(claim.script)}`<br>{version_of(claim.script)}",
-            row.ours(content),
-            row.control(content),
+            f"{paper}: {claim.text}",
+            f"{card}<br>`{claim.script}`<br>{version_of(claim.script)}",
+            f"{row.ours(content)}.<br>{row.control(content)}.",
         )
         verdict = claim.judge_results(folder).verdict
         rows.append(Row(cells, verdict, row.cause and f". {row.cause}"))

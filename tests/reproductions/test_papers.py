@@ -25,14 +25,14 @@ def test_every_paper_has_one_row(papers):
 def test_every_row_runs_its_public_class(papers, root):
     for row in papers.HEADLINES:
         assert isinstance(getattr(lightning_sgd, row.plugin), type)
-        *_, target = papers.command(row.claim.script).split()
-        if target in built_in():
-            study = read_study(built_in()[target])
+        script = row.claim.script
+        if script.startswith("study_"):
+            study = read_study(built_in()[script.removeprefix("study_")])
             untuned = {name: {} for name in study.methods}
             configs = json.dumps([study.config_of(name, untuned) for name in study.methods])
             assert f'{row.plugin}"' in configs, row.plugin
         else:
-            code = (root / target).read_text(encoding="utf-8")
+            code = (root / f"examples/reproductions/{script}.py").read_text(encoding="utf-8")
             assert f"{row.plugin}(" in code or f"partial({row.plugin}," in code, row.plugin
 
 
@@ -57,5 +57,6 @@ def test_a_row_by_hand(papers, root):
     )
     rows = papers.table(root / "docs/results").rows
     (row,) = (row for row in rows if row.cells[0].startswith("[Ginsburg et al., 2020]"))
-    assert row.cells[3:] == (f"Test loss {ours:.3f}", f"AdamW: {control:.3f}")
-    assert "<br>`lightning-sgd study text_tuning`<br>" in row.cells[2]
+    assert row.cells[2] == f"Test loss {ours:.3f}.<br>AdamW: {control:.3f}."
+    assert "<br>`study_text_tuning`<br>" in row.cells[1]
+    assert len(papers.HEADER) == len(row.cells) + 1  # the verdict
