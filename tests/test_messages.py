@@ -133,7 +133,11 @@ def test_a_subclass_adds_a_finding(tmp_path, caplog, kind):
         def compute_findings(self, trainer, pl_module):
             return [*super().compute_findings(trainer, pl_module), note]
 
-    settings = {"min_side": 2} if kind is RankMonitor else {}
+    by_kind = {
+        RankMonitor: {"min_side": 2},
+        GaussianityMonitor: {"num_batches": 32, "num_directions": 8},
+    }
+    settings = by_kind.get(kind, {})
     monitors = [each(save_figure=False, max_overhead=None, **settings) for each in (Mine, kind)]
     run = trainer(tmp_path, callbacks=monitors, max_steps=40, max_epochs=-1)
     run.fit(Regression(partial(torch.optim.Adam, lr=0.003)), batches())

@@ -262,7 +262,7 @@ def test_batches_that_start_anew_within_an_epoch_are_scored(tmp_path):
 def test_extra_batches_of_another_monitor_are_not_scored(tmp_path):
     monitor = HardSampleMonitor(save_figure=False)
     other = GaussianityMonitor(
-        num_batches=20, every_n_steps=9, max_overhead=None, save_figure=False
+        num_batches=20, num_directions=4, every_n_steps=9, max_overhead=None, save_figure=False
     )
     fit(tmp_path, shuffled, other, monitor, module=Flipping)
     torch.testing.assert_close(monitor.scores, means(fit(tmp_path, shuffled, module=Flipping).seen))

@@ -119,7 +119,8 @@ class Moments(Callback):
 
     def on_train_batch_end(self, trainer, pl_module, *_):
         if trainer.global_step == SAVED_AT:
-            self.saved = self.record(trainer, pl_module)
+            # Not `saved`: the search for generators would follow that name to the fixture below.
+            self.at_checkpoint = self.record(trainer, pl_module)
 
 
 @pytest.fixture(scope="module")
@@ -133,7 +134,7 @@ def saved(tmp_path_factory):
             seen, folder = Moments(), root / f"{module.__name__}-{is_folder}"
             strategy, callbacks = pairs("outer", is_folder), [seen]
             fit(folder, rank, 4, strategy, module, callbacks=callbacks, max_steps=SAVED_AT)
-            means[module] = seen.saved
+            means[module] = seen.at_checkpoint
         return means
 
     first, _, second, _ = on_ranks(root, 4, work)

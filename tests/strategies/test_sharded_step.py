@@ -45,7 +45,11 @@ CLIPS = {
 
 @pytest.fixture(
     scope="module",
-    params=[2, pytest.param(4, marks=pytest.mark.full_matrix)],
+    # The oracles need the run on two ranks, so `make test-rest` would only repeat it.
+    params=[
+        pytest.param(2, marks=pytest.mark.core),
+        pytest.param(4, marks=pytest.mark.full_matrix),
+    ],
     ids="{} ranks".format,
 )
 def found(request, tmp_path_factory):

@@ -277,7 +277,7 @@ def trainings():
     alone = {
         "RankMonitor": {},
         "TailIndexMonitor": {},
-        "GaussianityMonitor": {"num_batches": 32},
+        "GaussianityMonitor": {"num_batches": 32, "num_directions": 32},
         "CriticalBatchSizeMonitor": {},
         "TitrationMonitor": {},
         "TangentKernelMonitor": {},

@@ -90,7 +90,7 @@ class Stream:
             self.pending.appendleft(operation)
             if outcome or not block:
                 return outcome or None
-            time.sleep(1e-4)
+            time.sleep(1e-3)
         return None
 
     def drain(self) -> None:
