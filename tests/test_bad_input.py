@@ -117,6 +117,8 @@ def call(name, arguments):
     function = getattr(lightning_sgd, name)
     if "generator" in inspect.signature(function).parameters:
         arguments = {**arguments, "generator": torch.Generator().manual_seed(0)}
+    if name == "gradient_gaussianity":  # the default directions take seconds in every call
+        arguments = {**arguments, "settings": lightning_sgd.GaussianitySettings(num_directions=8)}
     return numbers(function(**arguments))
 
 

@@ -15,8 +15,8 @@ pytestmark = [
 ]
 
 STEPS = (
-    *(".venv/.dev", "lint", "build"),
-    *("try-wheel", "docs", "examples", "defaults", "test", "test-rest"),
+    *(".venv/.dev", "build"),
+    *("lint", "try-wheel", "docs", "examples", "defaults", "test", "test-rest"),
 )
 
 
@@ -46,16 +46,17 @@ def test_the_summary_adds_up_the_cpu_time_of_each_file_and_names_ten(root, tmp_p
     assert re.search(r"In all 0\.\d CPU min", summary)
 
 
-def test_a_failed_lint_ends_the_run(root, tmp_path):
-    status, steps, summary = run(root, tmp_path, {"lint": "a.py:1:8: F401 unused"})
-    assert (status, steps) == (1, {".venv/.dev": "passed", "lint": "FAILED"})
-    assert "lint:\na.py:1:8: F401 unused" in summary
+def test_a_failed_build_ends_the_run(root, tmp_path):
+    status, steps, summary = run(root, tmp_path, {"build": "error: no such package"})
+    assert (status, steps) == (1, {".venv/.dev": "passed", "build": "FAILED"})
+    assert "build:\nerror: no such package" in summary
 
 
 @pytest.mark.parametrize(
     ("name", "output"),
     [
         ("test", "FAILED tests/a.py::test_a[b c] - assert 0\\nERROR tests/b.py::test_b"),
+        ("lint", "a.py:1:8: F401 unused"),
         ("docs", "a.md:3: WARNING: unknown document"),
         ("examples", "FAILED   1.0 s  mass.yaml\\nKeyError: 3"),
     ],

@@ -22,7 +22,7 @@ from support.frozen_checkpoints import (
     train,
     with_last_iterate,
 )
-from support.settings import SETTINGS
+from support.settings import STORED_SETTINGS
 from support.watching import assert_equal
 
 from lightning_sgd.catalogue import plugins
@@ -42,7 +42,7 @@ def folder(root, request, tmp_path_factory):
         for plugin in PLUGINS:
             if not (files / plugin.name).exists():
                 written = tmp_path_factory.mktemp(plugin.name)
-                train(plugin, SETTINGS, written)
+                train(plugin, STORED_SETTINGS, written)
                 (files / plugin.name).mkdir(parents=True)
                 for file in written.glob("*.ckpt"):  # not the figures
                     shutil.copy(file, files / plugin.name)
@@ -58,7 +58,7 @@ def test_plain_sgd_differs_between_machines_by_no_more_than_rounding(folder):
 @pytest.mark.core
 def test_a_checkpoint_of_an_earlier_version_loads_exactly(plugin, folder, tmp_path):
     file = folder / plugin.name / "middle.ckpt"
-    train(plugin, SETTINGS, tmp_path, resume=file, saver=SaveLoaded)
+    train(plugin, STORED_SETTINGS, tmp_path, resume=file, saver=SaveLoaded)
     expected = content(file)
     ranks = expected.get(KEY, {}).get("ranks", [])
     # The next test covers these two.
@@ -76,7 +76,7 @@ def test_a_checkpoint_of_an_earlier_version_loads_exactly(plugin, folder, tmp_pa
 @pytest.mark.core
 def test_a_checkpoint_of_an_earlier_version_resumes(plugin, folder, tmp_path):
     middle = folder / plugin.name / "middle.ckpt"
-    train(plugin, SETTINGS, tmp_path, resume=middle)
+    train(plugin, STORED_SETTINGS, tmp_path, resume=middle)
     ours, expected = (content(place / "end.ckpt") for place in (tmp_path, folder / plugin.name))
     assert torch.load(tmp_path / "end.ckpt", weights_only=True)["global_step"] == STEPS
     assert set(ours) == set(expected)
@@ -97,7 +97,7 @@ def nest_network(part, module):
 
 def resume_renamed(plugin, part, folder, tmp_path):
     middle = folder / plugin.name / "middle.ckpt"
-    train(plugin, SETTINGS, tmp_path, middle, change=partial(nest_network, part))
+    train(plugin, STORED_SETTINGS, tmp_path, middle, change=partial(nest_network, part))
 
 
 class Renaming:
@@ -135,5 +135,9 @@ def test_weight_rescaling_names_a_layer_that_it_cannot_follow(folder, tmp_path):
     (plugin,) = (each for each in PLUGINS if each.name == "WeightRescaling")
     with pytest.warns(UserWarning, match="WeightRescaling discards its state, .* no layer `net.0`"):
         train(
-            plugin, SETTINGS, tmp_path, folder / plugin.name / "middle.ckpt", change=rename_copies
+            plugin,
+            STORED_SETTINGS,
+            tmp_path,
+            folder / plugin.name / "middle.ckpt",
+            change=rename_copies,
         )

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 STEPS, BATCH_SIZES = (0, 200, 1000, 3000), (4, 32, 128, 256, 512)
+QUICK_BATCH_SIZES = (4, 256)
 NUM_GRADIENTS, NUM_DIRECTIONS = 256, 512
 LR, TRAINING_BATCH = 0.1, 32
 SETTINGS = GaussianitySettings(num_directions=NUM_DIRECTIONS)
@@ -102,10 +103,12 @@ def cnn() -> nn.Sequential:
 NETS = {"MLP": bias_free_mlp, "CNN": cnn}
 
 
-def measure(name: str, net: nn.Module, x: Tensor, y: Tensor, step: int) -> Iterator[Row]:
+def measure(
+    name: str, net: nn.Module, x: Tensor, y: Tensor, step: int, sizes: Sequence[int]
+) -> Iterator[Row]:
     """One row for each batch size."""
     accuracy = float((net(x).argmax(dim=1) == y).double().mean())
-    for size in BATCH_SIZES:
+    for size in sizes:
         generator = torch.Generator().manual_seed(size)
         rows = batch_gradients(net, x, y, size=size, num=NUM_GRADIENTS, generator=generator)
         real = gradient_gaussianity(rows, generator, SETTINGS)
@@ -149,15 +152,15 @@ def by_ink() -> Table:
     return table
 
 
-def run(name: str, steps: Sequence[int]) -> list[Row]:
-    """Train, and measure at these steps."""
+def run(name: str, steps: Sequence[int], sizes: Sequence[int]) -> list[Row]:
+    """Train, and measure at these steps with these batch sizes."""
     x, y = load_digits()
     torch.manual_seed(0)
     net, num_steps = NETS[name](), max(steps) + 1
     rows: list[Row] = []
     for step in sgd_steps(net, x, y, lr=LR, batch_size=TRAINING_BATCH, num_steps=num_steps):
         if step in steps:
-            rows += measure(name, net, x, y, step)
+            rows += measure(name, net, x, y, step, sizes)
     return rows
 
 
@@ -230,11 +233,12 @@ def main() -> None:
     options = arguments(
         "Gaussianity against the batch size, with control.",
         "gradient_gaussianity_digits",
-        quick="early training of one network only, no figure",
+        quick="one untrained network at two batch sizes, no figure",
     ).parse_args()
     torch.set_num_threads(1)  # more threads than one only wait for each other at this size
     names, steps = (["MLP"], STEPS[:1]) if options.quick else (list(NETS), STEPS)
-    rows = [row for name in names for row in run(name, steps)]
+    sizes = QUICK_BATCH_SIZES if options.quick else BATCH_SIZES
+    rows = [row for name in names for row in run(name, steps, sizes)]
     table = as_table(rows)
     Console(width=140).print(table)
     options.output.mkdir(parents=True, exist_ok=True)

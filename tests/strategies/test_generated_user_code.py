@@ -22,8 +22,9 @@ RARE = {
 }
 
 
-def test_every_program_is_right_unless_its_optimizer_shares_updates(tmp_path):
-    verdicts = judge([*range(98), *RARE], tmp_path)
+def test_every_program_is_right_unless_its_optimizer_shares_updates(tmp_path, is_full_matrix):
+    # The first 48 have every strategy, event and option of the first 98.
+    verdicts = judge([*range(98 if is_full_matrix else 48), *RARE], tmp_path)
     others = {seed: each for seed, each in verdicts.items() if each[0] != RIGHT}
     assert all(each[0] == REJECTED for each in others.values()), (others, HINT)
     assert all("TakingTurns" in reason for _, reason in others.values()), (others, HINT)

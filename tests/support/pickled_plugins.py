@@ -16,7 +16,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import lightning_sgd
-from support.settings import SETTINGS
+from support.settings import STORED_SETTINGS
 from support.training import trainer
 
 VARIANTS = {
@@ -34,7 +34,7 @@ VARIANTS = {
     "TailIndexMonitor.zeros": {"every_n_steps": 4},
     "HardSampleMonitor.regression": {},
 }
-"""Settings that give a plug-in other parts than those of ``SETTINGS`` do."""
+"""Settings that give a plug-in other parts than those of ``STORED_SETTINGS`` do."""
 
 ONLY_IN_MAIN_PROCESS = {
     f"{name}Strategy"
@@ -108,7 +108,7 @@ def build(case, **more):
     kind = getattr(lightning_sgd, case.partition(".")[0])
     repeatable = {"save_figure": False, "max_overhead": None}
     accepted = inspect.signature(kind).parameters
-    settings = (SETTINGS | VARIANTS).get(case, {}) | more
+    settings = (STORED_SETTINGS | VARIANTS).get(case, {}) | more
     return kind(**settings | {name: x for name, x in repeatable.items() if name in accepted})
 
 
@@ -133,7 +133,7 @@ def fit(case, plugin, folder):
     run = trainer(
         folder,
         max_epochs=-1,
-        max_steps=4 if case in SETTINGS else 26,
+        max_steps=4 if case in STORED_SETTINGS else 26,
         limit_val_batches=2,
         **settings,
     )

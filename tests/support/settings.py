@@ -35,6 +35,9 @@ SETTINGS = {
         **NO_FIGURE,
         "num_batches": 20,
         "num_directions": 16,
+        # The default rate needs five times as many bootstraps, which take longer than the training.
+        "false_alarm_rate": 0.05,
+        "num_bootstraps": 39,
         "every_n_steps": 2,
         "max_overhead": 1.0,
         "log_layers": True,
@@ -97,6 +100,12 @@ SETTINGS = {
     "GrowNet": {"in_features": 4, "loss": "squared_error"},
 }
 """By name of the plug-in."""
+
+STORED_SETTINGS = SETTINGS | {
+    "GaussianityMonitor": SETTINGS["GaussianityMonitor"]
+    | {"false_alarm_rate": 0.01, "num_bootstraps": 199}
+}
+"""Those with which the files in ``checkpoints/`` were written."""
 
 REFUSED = {
     "torchrun on two nodes": ("HogwildStrategy",),
