@@ -88,7 +88,7 @@ endif
 test-rest: test-devices test-standalone ## Run what test-all adds to test
 	$(PYTEST) -m "not core" --durations=30
 
-test-all: test-cpu test-devices test-standalone ## Run every test of the package, with a covering subset of each matrix
+test-all: test-cpu test-devices test-standalone ## Run every test of the package, with a subset of the costly cases
 
 test-cpu: $(VENV)/.dev
 	$(PYTEST) --durations=30

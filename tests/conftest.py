@@ -36,6 +36,7 @@ from support import extras, older_lightning, persistent_ranks, standalone, tiers
 from support.compatibility import COMPLETE, FILE, PAIRS
 from support.markers import (
     beyond_one_case_each,
+    beyond_the_samples,
     forbid_processes,
     limit_separate_jobs,
     only_in_full_matrix,
@@ -111,6 +112,7 @@ def pytest_configure(config):
         "or, with status 'refused', that the combination is refused with a remedy",
     )
     config.addinivalue_line("markers", "matrix(by_family=False): runs a covering subset")
+    config.addinivalue_line("markers", "sampled: runs a third of its cases outside the core")
     config.addinivalue_line("markers", "needs(*facts): 'cuda', 'simulated' or 'hardware'")
     config.addinivalue_line("markers", "full_matrix: runs only with --full-matrix")
 
@@ -148,9 +150,11 @@ def pytest_collection_modifyitems(config, items):
         )
     if not config.getoption("--full-matrix"):
         deselect(only_in_full_matrix(items, keeps_matrices=bool(config.getoption("--method"))))
+    tiers.mark_tiers(items)
     if config.getoption("--one-case-each"):
         deselect(beyond_one_case_each(items))
-    tiers.mark_tiers(items)
+    elif not (config.getoption("--full-matrix") or config.getoption("--method")):
+        deselect(beyond_the_samples(items))
     if name := config.getoption("--method"):
         deselect({item for item in items if find(name).key not in tiers.methods_of(item)})
 

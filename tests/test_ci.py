@@ -8,6 +8,7 @@ import shutil
 import subprocess
 
 import pytest
+from support.waiting import HANG_SECONDS
 
 pytestmark = [
     pytest.mark.full_matrix,
@@ -44,6 +45,19 @@ def test_the_summary_adds_up_the_cpu_time_of_each_file_and_names_ten(root, tmp_p
     found = re.findall(r"(\S+) CPU min  (\d+)\.py", summary)
     assert found == [("1.1", "0"), *((f"{x / 10}", f"{x}") for x in range(10, 1, -1))]
     assert re.search(r"In all 0\.\d CPU min", summary)
+
+
+def test_a_step_shows_its_progress_before_it_ends(root, tmp_path, monkeypatch):
+    monkeypatch.setenv("PROGRESS_SECONDS", "0.1")
+    shutil.copytree(root / ".ci", tmp_path / ".ci")
+    waiting = "echo '... [ 42%]'; until grep -q 42% output; do sleep 0.1; done"
+    (tmp_path / "Makefile").write_text(f"test-rest:\n\t@{waiting}\n.DEFAULT:\n\t@true\n")
+    output = tmp_path / "output"
+    with output.open("w") as file:
+        subprocess.run(
+            ["bash", tmp_path / ".ci/run"], stdout=file, timeout=HANG_SECONDS, check=True
+        )
+    assert re.search(r"After \d+ min:\n(.+ passed .+\n)+\.\.\. \[ 42%\]", output.read_text())
 
 
 def test_a_failed_build_ends_the_run(root, tmp_path):

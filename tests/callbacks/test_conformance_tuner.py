@@ -10,6 +10,8 @@ from support.callback_training import Classifier, Training, digits
 
 from lightning_sgd.catalogue import plugins
 
+pytestmark = pytest.mark.sampled
+
 
 @pytest.fixture(autouse=True)
 def _no_garbage_collection(monkeypatch):

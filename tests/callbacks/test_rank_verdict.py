@@ -115,6 +115,7 @@ ORDINARY = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", ORDINARY)
 def test_an_ordinary_program_is_left_alone(tmp_path, caplog, name):
     with caplog.at_level(logging.INFO):

@@ -64,6 +64,7 @@ def train(folder, rank, num_ranks, strategy, resume=None, *, averages=True, keep
 
 
 @TAIL_AVERAGING
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", STRATEGIES)
 @pytest.mark.parametrize("keep", [False, True], ids=["last", "kept"])
 @pytest.mark.matrix

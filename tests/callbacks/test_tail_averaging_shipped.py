@@ -246,6 +246,7 @@ def test_under_a_strategy_each_hook_saves_the_average_and_the_last_iterate(tmp_p
 
 
 @pytest.mark.ranks
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "strategy",
     [

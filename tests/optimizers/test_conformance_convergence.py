@@ -80,6 +80,7 @@ def test_every_implementation_stays_converged(make, plugin, implementation, dtyp
 
 
 @pytest.mark.filterwarnings("ignore:`strength` has no effect")  # with constraints
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "variant"),
     [

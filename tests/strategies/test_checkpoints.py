@@ -42,6 +42,7 @@ from lightning_sgd.strategies._checkpoints.placement import in_memory
 
 pytestmark = [
     pytest.mark.ranks,
+    pytest.mark.sampled,
     # The resumed run keeps its files apart on purpose.
     pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning"),
 ]

@@ -22,7 +22,7 @@ from lightning_sgd import (
     TrajectoryRegularization,
 )
 
-pytestmark = pytest.mark.ranks
+pytestmark = [pytest.mark.ranks, pytest.mark.sampled]
 
 BALLAST = 2**18
 

@@ -419,6 +419,7 @@ class Sparse(With):
 
 @FEW_VOTERS
 @pytest.mark.filterwarnings("ignore:Sparse (CSR|invariant)")
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "strategy", [*STRATEGIES, partial(LOCAL, save_distributed_checkpoint=True)]
 )

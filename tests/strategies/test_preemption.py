@@ -103,6 +103,7 @@ SIGNALS = [
 """With the error that Lightning makes of each."""
 
 
+@pytest.mark.sampled
 @pytest.mark.matrix
 @pytest.mark.parametrize(
     ("batches", "every", "steps"),
@@ -333,6 +334,7 @@ def test_with_all_defaults_a_step_between_rounds_waits_for_no_rank(tmp_path, str
             assert steps == [1, *range(period, 49, period)]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ROUNDS)
 @pytest.mark.parametrize(
     ("batches", "ahead"),
@@ -688,6 +690,7 @@ def test_the_connection_is_not_idle_while_a_rank_is_busy(tmp_path):
     assert (tmp_path / "outcome.1").exists()
 
 
+@pytest.mark.sampled
 def test_the_debug_wrapper_finds_no_mismatch(make, tmp_path):
     """On three ranks, where rank 0 receives more parts of a checkpoint than the others send."""
 

@@ -156,6 +156,7 @@ def check_new_weights_need_evidence(train, module, **settings):
         assert num_warnings == (run.is_global_zero and not restarts)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("num_ranks", "module", "strategies"),
     [

@@ -66,6 +66,7 @@ def of_two(strategy, **settings):
 
 
 @pytest.mark.ranks
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", AVERAGING)
 def test_two_replicas_of_two_ranks_equal_two_ranks_with_doubled_batches(name, tmp_path):
     settings = (
@@ -352,6 +353,7 @@ class Happens(Callback):
 
 @pytest.mark.drill
 @pytest.mark.ranks
+@pytest.mark.sampled
 @pytest.mark.parametrize("module", [Whole, Sharded])
 # By default the other replica may be ahead, by up to two rounds of two steps.
 @pytest.mark.parametrize(

@@ -32,6 +32,7 @@ class EverySecondBatch(Regression):
             self.optimizers().zero_grad()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("module", "every"), [(Regression, 5), (Regression, 7), (EverySecondBatch, 10)]
 )

@@ -1,7 +1,8 @@
-"""What the markers ``ranks``, ``matrix`` and ``full_matrix`` do."""
+"""What the markers ``ranks``, ``matrix``, ``sampled`` and ``full_matrix`` do."""
 
 from __future__ import annotations
 
+import math
 import subprocess
 import sys
 from collections import Counter, defaultdict
@@ -48,10 +49,14 @@ def covering(cases):
     uses = Counter({value: 0 for values in cases.values() for value in values})
     selected = []
     while not all(uses.values()):
-        best = min(cases, key=lambda case: sorted(uses[value] for value in cases[case]))
+        best = _least_used(cases, uses)
         selected.append(best)
         uses.update(cases[best])
     return selected
+
+
+def _least_used(cases, uses):
+    return min(cases, key=lambda case: sorted(uses[value] for value in cases[case]))
 
 
 def limit_separate_jobs(items):
@@ -83,10 +88,35 @@ def only_in_full_matrix(items, *, keeps_matrices=False):
     for cases in matrices.values():
         by_family = cases[0].get_closest_marker("matrix").kwargs.get("by_family")
         if by_family:  # so that tests choose different members
-            cases.sort(key=lambda item: sha256(item.name.encode()).digest())
+            cases.sort(key=_hash_of_name)
         values = {item: _values(item, by_family) for item in cases}
         omitted |= values.keys() - covering(values)
     return omitted
+
+
+def beyond_the_samples(items):
+    """The cases that ``sampled`` tests omit: each runs a third of those outside the core, rounded up.
+
+    The tests of a file take turns with the parameter values, so that together they have as many as possible.
+    """
+    tests = defaultdict(list)
+    for item in items:
+        is_sampled = item.get_closest_marker("sampled") and not item.get_closest_marker("core")
+        if is_sampled and hasattr(item, "callspec"):
+            tests[item.path, item.function].append(item)
+    omitted = set()
+    uses_by_file = defaultdict(Counter)
+    for (path, _), cases in tests.items():
+        uses = uses_by_file[path]
+        rest = {item: _values(item, by_family=False) for item in sorted(cases, key=_hash_of_name)}
+        for _ in range(math.ceil(len(cases) / 3)):
+            uses.update(rest.pop(_least_used(rest, uses)))
+        omitted.update(rest)
+    return omitted
+
+
+def _hash_of_name(item):
+    return sha256(item.name.encode()).digest()
 
 
 def _values(item, by_family):

@@ -37,6 +37,7 @@ def spectrum(power, size):
 # False alarms
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "power", [0, in_full_matrix(1), in_full_matrix(2), 4], ids="spectrum of power {}".format
 )
@@ -91,6 +92,7 @@ LAWS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("law", LAWS)
 def test_other_noise_is_found_and_where(law):
     rows, (least, most) = LAWS[law]

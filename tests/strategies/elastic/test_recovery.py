@@ -259,6 +259,7 @@ CALLBACKS = [
 
 
 @pytest.mark.filterwarnings("ignore::lightning_sgd.NoEffectWarning")
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", CALLBACKS)
 def test_callbacks_continue_in_a_recovered_replica(job, name):
     callback = getattr(lightning_sgd, name)(**SETTINGS.get(name, {}) | OTHERWISE.get(name, {}))
@@ -280,6 +281,7 @@ def test_callbacks_continue_in_a_recovered_replica(job, name):
         assert repr(states[0]) == repr(states[1])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", [each.name for each in plugins("optimizer")])
 def test_optimizers_continue_in_a_recovered_replica(job, name):
     class Model(Unsharded):
