@@ -391,6 +391,7 @@ def test_priority_sampling_names_wrong_targets_in_the_whole_data_set(run):
 # TailIndexMonitor.
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "optimizer", [partial(Adam, lr=0.01), partial(SGD, lr=0.002, momentum=0.9)], ids=["Adam", "SGD"]
 )

@@ -141,6 +141,7 @@ def test_a_second_ctrl_c_stops_at_once(make, tmp_path):
     assert "Rank 1 raised KeyboardInterrupt" in first.error
 
 
+@pytest.mark.sampled
 @pytest.mark.matrix(by_family=True)
 def test_the_signal_of_slurm_writes_one_checkpoint_of_all_ranks(
     make, through, tmp_path, monkeypatch

@@ -165,7 +165,6 @@ def resume(job):
     assert int(job.path("start.0").read_text()) > 0
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(list(FACTORS), list(all_pairs()))
 def test_a_preempted_job_resumes_bitwise(
     strategy, workers, moment, launcher, saving, target, tmp_path, assert_exact

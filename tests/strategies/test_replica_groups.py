@@ -303,6 +303,7 @@ class ShardedClassifier(Classifier):
 
 
 @pytest.mark.ranks
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("strategy", "module"),
     [

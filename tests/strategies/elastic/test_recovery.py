@@ -320,6 +320,7 @@ def test_a_frozen_base_is_sent_only_if_it_differs(job):
     assert 4_000_000 < first["bytes"] < 4_100_000
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("model", [Net, Sharded])
 def test_replicas_of_two_ranks(job, model):
     """With the same data in both, the oracle is one replica of LocalSGDStrategy."""
