@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 import torch
 from scipy import stats
-from support.markers import in_full_matrix
 
 from lightning_sgd import GaussianitySettings, gradient_gaussianity, gram_projections
 from lightning_sgd.functional.noise.gaussian_null import direction_tests
@@ -38,9 +37,7 @@ def spectrum(power, size):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize(
-    "power", [0, in_full_matrix(1), in_full_matrix(2), 4], ids="spectrum of power {}".format
-)
+@pytest.mark.parametrize("power", [0, 1, 2, 4], ids=lambda power: f"spectrum of power {power}")
 def test_gaussian_noise_is_rarely_called_something_else(power):
     # 240 runs at a stated rate of 5 %; more than 21 false alarms have a probability below 0.5 % then.
     alarms, raw = 0, []
