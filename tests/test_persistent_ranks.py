@@ -75,3 +75,12 @@ def test_exit_codes_are_reported_as_from_forks(tmp_path):
     failed, passed = run_as_torchrun(lambda rank: 1 / rank, 2, tmp_path)
     assert (failed.exit_code, failed.error) == (1, "ZeroDivisionError: division by zero")
     assert (passed.exit_code, passed.result) == (0, 1.0)
+
+
+@pytest.mark.parametrize("name", ["local_sgd", "gossip_pga", "sharded_step", "byzantine"])
+def test_ranks_survive_a_fit(name, run, tmp_path):
+    before = run(process_id)
+    trainer = training.trainer(tmp_path, devices=2, strategy=f"{name}_fork")
+    trainer.fit(training.Regression(torch.optim.SGD), training.batches())
+    assert trainer.global_step > 0
+    assert run(process_id) == before

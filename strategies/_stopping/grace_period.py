@@ -54,8 +54,14 @@ class GracePeriod:
     def shield_workers(self, trainer: Trainer, iterable: object) -> None:
         """Let the workers of a loader, or of those that it wraps, outlive the signals to which the ranks react."""
         requeue = requeue_signal(trainer)
-        stops = {signal.SIGTERM, signal.SIGINT, requeue or signal.SIGTERM}
-        loader_workers.shielded_signals = stops | handled_user_signals()
+        signals = {
+            signal.SIGTERM,
+            signal.SIGINT,
+            requeue or signal.SIGTERM,
+            *handled_user_signals(),
+        }
+        if signals != loader_workers.shielded_signals:  # or each reload would add a patch
+            self._patches.replace(loader_workers, "shielded_signals", signals)
         for loader in loader_workers.loaders_with_workers(iterable):
             context = loader.multiprocessing_context
             if (context or multiprocessing).get_start_method() not in loader_workers.START_METHODS:
