@@ -147,12 +147,18 @@ def test_a_fit_without_a_result_is_an_error(settings, message):
         GrowNetRegressor(**{**SMALL, **settings}).fit(X, y)
 
 
-def test_fit_is_quiet_and_leaves_the_loggers_as_they_were(capfd):
-    logger = logging.getLogger("lightning.pytorch")
+@pytest.mark.parametrize("imported_last", ["lightning.pytorch", "pytorch_lightning"])
+def test_fit_is_quiet_and_leaves_the_loggers_as_they_were(
+    imported_last, capfd, caplog, monkeypatch
+):
+    caplog.set_level(logging.INFO, imported_last)
+    shared = logging.getLogger(f"{imported_last}.utilities.rank_zero")
+    monkeypatch.setattr("lightning_utilities.core.rank_zero.log", shared)
+    logger = logging.getLogger(imported_last)
     level, state = logger.level, torch.get_rng_state()
     X, y = load_iris(return_X_y=True)
     GrowNetClassifier(**SMALL).fit(X, y)
-    assert capfd.readouterr() == ("", "")
+    assert (*capfd.readouterr(), caplog.text) == ("", "", "")
     assert logger.level == level
     assert torch.equal(torch.get_rng_state(), state)
 

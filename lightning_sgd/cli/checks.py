@@ -69,8 +69,11 @@ def about_strategy(strategy: str, given: Setting | None = None) -> str:
         "unknown strategy 'dpd': did you mean 'ddp'?"
     """
     where = f" at '{given.spell(given.path)}' in {given.source}" if given and given.source else ""
-    classes = [cls.__name__ for cls in known_classes(Strategy)]
-    aliases = tuple(name.lower() for name in classes)
+    known = known_classes(Strategy)
+    classes = [cls.__name__ for cls in known]
+    # Only our classes are registered under their own names. A user's class `DDP` must not hide `ddp`.
+    ours = [cls for cls in known if cls.__module__.startswith("lightning_sgd.")]
+    aliases = tuple(cls.__name__.lower() for cls in ours)
     names = [name for name in strategy_names() if not name.startswith(aliases)]
     if strategy.rpartition(".")[2] in classes:
         return f"strategy '{strategy}'{where} is a class: give it as {_as_class(strategy, given)}"

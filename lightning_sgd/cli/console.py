@@ -6,13 +6,12 @@ import logging
 import re
 import warnings
 from contextlib import ExitStack
+from itertools import product
 from multiprocessing.context import get_spawning_popen
 from textwrap import indent
 from typing import Any
 
-from lightning.fabric.utilities import seed
-from lightning.pytorch.utilities import rank_zero
-
+from lightning_sgd._lightning.namespaces import RENAMED
 from lightning_sgd._run.message import LOGGER
 from lightning_sgd._run.preflight import HEADING
 from lightning_sgd._system.terminal import speak_to_any_terminal
@@ -69,8 +68,9 @@ class Console(ExitStack):
             LOGGER.setLevel(logging.DEBUG)
             return
         block = Block()
-        for module in (rank_zero, seed):
-            logger = logging.getLogger(module.__name__)
+        # Both of Lightning's packages print through the logger of the one that was imported last.
+        for package, module in product([*RENAMED, *RENAMED.values()], ["rank_zero", "seed"]):
+            logger = logging.getLogger(f"{package}.utilities.{module}")
             logger.addFilter(block)
             self.callback(logger.removeFilter, block)
         self.enter_context(warnings.catch_warnings())

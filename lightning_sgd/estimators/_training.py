@@ -14,12 +14,13 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from lightning_sgd._lightning.namespaces import is_instance
+from lightning_sgd._lightning.namespaces import RENAMED, is_instance
 from lightning_sgd.data.resumable import ResumableDataLoader
 from lightning_sgd.data.tables.batches import TableGroups, TableRows, as_it_is
 from lightning_sgd.models.grownet import GrowNet
 
-LOGGERS = ("lightning.pytorch", "lightning.fabric")
+LOGGERS = (*RENAMED, *RENAMED.values())
+"""Both of Lightning's packages print through the logger of the one that was imported last."""
 
 
 class History(Callback):

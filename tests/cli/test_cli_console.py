@@ -40,7 +40,10 @@ def test_verbose_shows_all(fit, said):
     assert not [word for word in NOISE if word not in said()]
 
 
-def test_what_a_user_can_act_on_stays(said):
+@pytest.mark.parametrize("imported_last", ["lightning.pytorch", "pytorch_lightning"])
+def test_what_a_user_can_act_on_stays(imported_last, said, monkeypatch):
+    logger = logging.getLogger(f"{imported_last}.utilities.rank_zero")
+    monkeypatch.setattr("lightning_utilities.core.rank_zero.log", logger)
     with Console(is_quiet=True) as console:
         console.begin()
         rank_zero_info("GPU available: False, used: False")

@@ -7,6 +7,7 @@ from jsonargparse import ArgumentParser
 from lightning.pytorch.strategies import SingleDeviceStrategy, StrategyRegistry
 from torch.optim import Optimizer
 
+from lightning_sgd.cli import checks
 from lightning_sgd.cli.messages import one_line
 from lightning_sgd.cli.settings import Setting, read_settings
 
@@ -374,3 +375,8 @@ def test_parsers_still_keep_the_arguments_that_they_skip():
     parser.add_subclass_arguments(Optimizer, "optimizer", skip={"params"})
     action = next(action for action in parser._actions if action.dest == "optimizer")
     assert "params" in action.sub_add_kwargs["skip"]
+
+
+def test_a_class_of_the_user_hides_no_name_of_a_strategy(monkeypatch):
+    monkeypatch.setattr(checks, "known_classes", lambda _: [type("DDP", (), {})])
+    assert checks.about_strategy("dpd") == "unknown strategy 'dpd': did you mean 'ddp'?"

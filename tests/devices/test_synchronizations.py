@@ -9,7 +9,7 @@ import torch
 from lightning.pytorch import Callback, seed_everything
 from support.devices.cases import KINDS, TABLE, case_of, of, param
 from support.devices.training import (
-    Witness,
+    DeviceWitness,
     build,
     make_module,
     make_trainer,
@@ -72,7 +72,7 @@ def watch(case, folder, batch_norm=True):
                 "model": of("DigitsClassifier", hidden_sizes=sizes, batch_norm=batch_norm)
             }
         seed_everything(0, verbose=False)
-        witnesses.append(Witness())
+        witnesses.append(DeviceWitness())
         with small_chunks():
             trainer = make_trainer(case, folder, True, witnesses[-1:])
             trainer.fit(make_module(case), datamodule=build(case["data"]))
@@ -160,7 +160,7 @@ def test_measuring_skew_adds_no_wait(name, tmp_path):
         case = quiet_case(name, drift_correction=drift_correction)
         case["trainer"]["max_epochs"] = 8  # two windows
         seed_everything(0, verbose=False)
-        witness = Witness()
+        witness = DeviceWitness()
         make_trainer(case, tmp_path, True, [witness]).fit(make_module(case), build(case["data"]))
         return list(map(len, witness.synchronizations))
 
@@ -204,7 +204,7 @@ def test_a_rollback_is_noticed_by_the_next_round(clamps, through_data, waiting, 
     case = case_of(name, settings) | {"optimizer": of("torch.optim.SGD", lr=0.1)}
 
     def work():
-        witness, module = Witness(), make_module(case)
+        witness, module = DeviceWitness(), make_module(case)
         edits = Edits(clamps=clamps, through_data=through_data)
         make_trainer(case, tmp_path, True, [witness, edits]).fit(module, build(case["data"]))
         largest = max(float(weight.detach().abs().max()) for weight in module.parameters())

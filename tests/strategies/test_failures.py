@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import math
+import multiprocessing
 import os
 import re
 import signal
 import time
+from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -16,11 +20,12 @@ from support.failing import Failing, killed, raises, stopped
 from support.rank_processes import run_as_torchrun
 from support.strategy_training import flat, loader, samples
 from support.training import trainer
-from support.waiting import HANG_SECONDS, short_timeout, wait_until_stopped
+from support.waiting import HANG_SECONDS, short_timeout, wait_until, wait_until_stopped
 from torch.utils.data import DataLoader, IterableDataset
 
 from lightning_sgd import LocalSGDStrategy
 from lightning_sgd.strategies._checkpoints.contents import KEY
+from lightning_sgd.strategies._comm.collectives import Collectives
 
 pytestmark = [pytest.mark.drill, pytest.mark.ranks]
 
@@ -77,10 +82,27 @@ def test_a_rank_that_is_killed_is_named(make, tmp_path):
         assert outcomes[rank].exit_code == 1
 
 
-def wake(processes, seconds):
-    """Let a stopped rank go on, so many seconds after it has stopped, unless it has ended instead."""
+@pytest.fixture
+def waits_since(monkeypatch):
+    """Shared with forked ranks: when rank 0 began the wait that it is counting now; infinite if there is none."""
+    since, timed = multiprocessing.RawValue("d", math.inf), Collectives.timed
+
+    @contextmanager
+    def noted(exchange, *place):
+        own = since if torch.distributed.get_rank() == 0 else SimpleNamespace(value=None)
+        with timed(exchange, *place):
+            outer, own.value = own.value, time.monotonic()
+            yield
+            own.value = outer
+
+    monkeypatch.setattr(Collectives, "timed", noted)
+    return since
+
+
+def wake(waits_since, processes):
+    """Resume the stopped rank when rank 0 has waited for two seconds, however late that has begun."""
     wait_until_stopped(processes[1])
-    time.sleep(seconds)
+    wait_until(lambda: time.monotonic() > waits_since.value + 2 or not processes[0].is_alive())
     if processes[1].is_alive():
         os.kill(processes[1].pid, signal.SIGCONT)
 
@@ -88,9 +110,9 @@ def wake(processes, seconds):
 @pytest.mark.skipif(not os.path.exists("/proc/self/stat"), reason="reads /proc")  # noqa: PTH110
 @pytest.mark.compatible("a rank that stalls for seconds")
 @pytest.mark.matrix(by_family=True)
-def test_a_rank_that_stands_still_within_the_timeout_is_waited_for(make, tmp_path):
+def test_a_rank_that_stands_still_within_the_timeout_is_waited_for(make, waits_since, tmp_path):
     work = train(make, tmp_path, Failing(stopped), every=0)
-    outcomes = run_as_torchrun(work, 2, tmp_path, meanwhile=lambda ps: wake(ps, 2))
+    outcomes = run_as_torchrun(work, 2, tmp_path, meanwhile=partial(wake, waits_since))
     assert [outcome.error for outcome in outcomes] == ["", ""]
     (first, waited), (second, _) = (outcome.result for outcome in outcomes)
     assert torch.equal(first, second)

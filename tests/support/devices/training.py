@@ -70,7 +70,7 @@ class ShardedClassifier(lightning_sgd.DigitsClassifier):
             fully_shard(self.net, mesh=self.device_mesh["data_parallel"])
 
 
-class Witness(Callback):
+class DeviceWitness(Callback):
     """Draws a number on the module's device in every batch, as dropout does, and records what each batch waits for."""
 
     def __init__(self):
@@ -153,7 +153,7 @@ def make_trainer(case, folder, on_device, callbacks=(), timeout=HANG_TIMEOUT):
 def train(case, folder, on_device, resume=False):
     """Fit from the start or from the checkpoint before the last epoch, save, validate; return what can be compared."""
     seed_everything(0, verbose=False)
-    witness, saver = Witness(), ModelCheckpoint(folder, "{epoch}", save_top_k=-1)
+    witness, saver = DeviceWitness(), ModelCheckpoint(folder, "{epoch}", save_top_k=-1)
     trainer = make_trainer(case, folder, on_device, [witness, saver])
     module, data = make_module(case), build(case["data"])
     checkpoint = folder / f"epoch={trainer.max_epochs - 2}.ckpt" if resume else None
