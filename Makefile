@@ -15,9 +15,11 @@ export OMP_NUM_THREADS ?= 1
 unexport PYTHONDONTWRITEBYTECODE
 # One more test worker than cores, because many tests wait for ranks.
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr $(CORES) + 1)
+# Debian's package, unpacked without root where it is not installed.
+export FASHION_MNIST ?= $(firstword $(wildcard /usr/share/datasets/fashion-mnist) $(VENV)/data/usr/share/datasets/fashion-mnist)
 
 .DEFAULT_GOAL := help
-.PHONY: help fast-venv demo elastic finetune tables check test test-rest test-all test-cpu test-devices test-standalone test-gpu matrix fuzz fuzz-noise fuzz-strategies lint docs oldest newest ecosystem trackers bench netlab netlab-advice netlab-latency netlab-text netlab-transformer bench-elastic examples defaults study reproduce build try-wheel installs constraints clean
+.PHONY: help fast-venv demo elastic finetune tables check test test-sample $(VENV)/changed.txt test-all test-cpu test-devices test-standalone test-gpu matrix fuzz fuzz-noise fuzz-strategies lint docs oldest newest ecosystem trackers bench netlab netlab-advice netlab-latency netlab-text netlab-transformer bench-elastic examples defaults study reproduce build try-wheel installs constraints clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -85,30 +87,39 @@ test: $(VENV)/.dev ## Run the core tests; METHOD=local_sgd runs every test of on
 	$(PYTEST) -n $(CORES) -m core
 endif
 
-test-rest: test-devices test-standalone ## Run what test-all adds to test
-	$(PYTEST) -m "not core" --durations=30
+test-all: test-cpu test-devices test-standalone ## Run every test of the package, with a covering subset of each matrix
 
-test-all: test-cpu test-devices test-standalone ## Run every test of the package, with a subset of the costly cases
+COMMIT := $(shell git rev-parse --short HEAD 2>/dev/null)
+SEED   := $(or $(COMMIT),$(shell date +%s))
+# The argument is the budget of one pytest run, in the CPU seconds of tests/slow.txt. That of test-cpu includes `make test`.
+sample = $(if $(IS_SAMPLE),--budget=$(1) --seed=$(SEED) --changed=$(VENV)/changed.txt)
+
+test-sample: IS_SAMPLE = true
+test-sample: $(VENV)/changed.txt $(FASHION_MNIST) test-all ## Run what CI adds to test: stored data, drills, the cases of the last commits and a rotating sample
+
+$(VENV)/changed.txt: $(VENV)/.dev
+	@echo "The seed is $(SEED). To repeat this sample: make test-sample COMMIT=$(COMMIT) SEED=$(SEED)"
+	-git log --max-count=15 --name-only --format= $(COMMIT) >$@
 
 test-cpu: $(VENV)/.dev
-	$(PYTEST) --durations=30
+	$(PYTEST) $(call sample,1900) $(if $(IS_SAMPLE),-m "not core or full_matrix") --durations=30
 
 test-devices: $(VENV)/.dev ## Run the device tests for CUDA and MPS, in simulation where the hardware is absent
-	TEST_DEVICE=cuda $(PYTEST) -n $(CORES) tests/devices $(MAYBE_NONE)
-	TEST_DEVICE=mps $(PYTEST) -n $(CORES) tests/devices $(MAYBE_NONE)
+	TEST_DEVICE=cuda $(PYTEST) $(call sample,100) -n $(CORES) tests/devices $(MAYBE_NONE)
+	TEST_DEVICE=mps $(PYTEST) $(call sample,50) -n $(CORES) tests/devices $(MAYBE_NONE)
 
 CONFORMANCE := $(wildcard tests/callbacks/test_conformance*.py tests/*/test_conformance_lightning.py) \
 	tests/optimizers/test_conformance_resume.py $(addprefix tests/strategies/test_,conformance.py checkpoints.py habits.py)
 
 test-standalone: $(VENV)/.dev ## Run a covering subset of the conformance suites in a pytorch_lightning Trainer; part of test-all
-	TEST_NAMESPACE=pytorch_lightning $(PYTEST) -n $(CORES) $(if $(MATRIX),,--one-case-each) tests/standalone $(sort $(CONFORMANCE)) -k "not our_command and not printed_config" $(MAYBE_NONE)
+	TEST_NAMESPACE=pytorch_lightning $(PYTEST) $(call sample,80) -n $(CORES) $(if $(MATRIX),,--one-case-each) tests/standalone $(sort $(CONFORMANCE)) -k "not our_command and not printed_config" $(MAYBE_NONE)
 
 test-gpu: $(VENV)/.dev ## Run the device tests and benchmarks on real GPUs, over NCCL where there are two
 	PYTHON=$(BIN)/python bash .ci/test_gpu
 
 matrix: MATRIX = --full-matrix
 matrix: export NUM_FAULTS = 5
-matrix: test-all defaults ## Run every combination, sweep and measurement, the tests of the harness and the scripts, and the example configs at full length
+matrix: $(FASHION_MNIST) test-all ## Run every combination, sweep and measurement, the tests of the harness and the scripts, and the example configs at full length
 	$(BIN)/python examples/run_all.py
 
 fuzz: $(VENV)/.dev ## Judge per-sample scores on new generated programs; FUZZ="--first 0 --count 1000" passes options
@@ -135,13 +146,9 @@ tables: $(VENV)/.dev ## Regenerate the frozen API surface and the tables of the 
 docs: $(VENV)/.dev ## Build the documentation, strictly, into docs/_build/html
 	$(BIN)/sphinx-build --fail-on-warning --keep-going --nitpicky --builder html docs docs/_build/html
 
-examples: $(VENV)/.dev ## Run a short form of every example and reproduction, and check the reproduced numbers
+examples: $(VENV)/.dev ## Run a short form of every example
 	$(BIN)/python examples/run_all.py --quick
-	rm -rf runs/reproductions/quick
-	$(BIN)/lightning-sgd reproduce --quick --jobs 2
 
-# Debian's package, unpacked without root where it is not installed.
-FASHION_MNIST ?= $(firstword $(wildcard /usr/share/datasets/fashion-mnist) $(VENV)/data/usr/share/datasets/fashion-mnist)
 APT := apt-get -qq -o Dir::State::lists=$(abspath $(VENV))/data/lists -o Dir::Cache=$(abspath $(VENV))/data/cache
 
 $(VENV)/data/usr/share/datasets/fashion-mnist: | $(VENV)/.run
@@ -149,11 +156,9 @@ $(VENV)/data/usr/share/datasets/fashion-mnist: | $(VENV)/.run
 	mkdir -p $(VENV)/data/lists/partial $(VENV)/data/cache
 	cd $(VENV)/data && $(APT) update && $(APT) download dataset-fashion-mnist && dpkg -x dataset-fashion-mnist*.deb .
 
-DEFAULTS_STUDY ?= defaults
-
 defaults: $(VENV)/.run $(FASHION_MNIST) ## Check that no default diverges on Fashion-MNIST, in two minutes
 	rm -rf runs/defaults
-	$(BIN)/lightning-sgd study $(DEFAULTS_STUDY) --data $(FASHION_MNIST) --output runs/defaults --jobs 2
+	$(BIN)/lightning-sgd study defaults --data $(FASHION_MNIST) --output runs/defaults --jobs 2
 
 study: $(VENV)/.run $(FASHION_MNIST) ## Compare every method with its tuned control on three workloads, over an hour; resumable
 	$(BIN)/lightning-sgd study --data $(FASHION_MNIST) --jobs $(CORES)

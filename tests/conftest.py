@@ -33,10 +33,10 @@ from lightning.fabric.utilities import data as lightning_data
 from lightning.fabric.utilities import registry
 from lightning_utilities.core.inheritance import get_all_subclasses
 from support import extras, older_lightning, persistent_ranks, standalone, tiers, warm_python
+from support.budget import within_budget
 from support.compatibility import COMPLETE, FILE, PAIRS
 from support.markers import (
     beyond_one_case_each,
-    beyond_the_samples,
     forbid_processes,
     limit_separate_jobs,
     only_in_full_matrix,
@@ -89,6 +89,9 @@ FLAGS = {
 
 def pytest_addoption(parser):
     parser.addoption("--method", help="run only the cases of one method of the catalogue")
+    parser.addoption("--budget", type=float, help="run a sample that takes so many CPU seconds")
+    parser.addoption("--seed", default="", help="any text, which determines that sample")
+    parser.addoption("--changed", default=os.devnull, help="a list of files that it favors")
     parser.addoption("--cpu-log", help="append the CPU seconds of each test file to this file")
     for flag, text in FLAGS.items():
         parser.addoption(flag, action="store_true", help=text)
@@ -112,14 +115,17 @@ def pytest_configure(config):
         "or, with status 'refused', that the combination is refused with a remedy",
     )
     config.addinivalue_line("markers", "matrix(by_family=False): runs a covering subset")
-    config.addinivalue_line("markers", "sampled: runs a third of its cases outside the core")
+    config.addinivalue_line("markers", "stored: opens stored data, so every sample has it")
+    config.addinivalue_line(
+        "markers", "measurement: as full_matrix, but sampled only after a change"
+    )
     config.addinivalue_line("markers", "needs(*facts): 'cuda', 'simulated' or 'hardware'")
-    config.addinivalue_line("markers", "full_matrix: runs only with --full-matrix")
+    config.addinivalue_line("markers", "full_matrix: runs only with --full-matrix or --budget")
 
 
 def pytest_ignore_collect(collection_path, config):
-    """Leave the tests of scripts to ``make matrix``, unless the command names their method or their path."""
-    is_requested = config.getoption("--full-matrix") or config.getoption("--method")
+    """Omit the tests of scripts from a plain run, unless it names their path."""
+    is_requested = any(map(config.getoption, ["--full-matrix", "--budget", "--method"]))
     if collection_path in TESTS_OF_SCRIPTS and not is_requested:
         return True
     return None
@@ -127,13 +133,32 @@ def pytest_ignore_collect(collection_path, config):
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
-    """Record what the suites test, before any selection; then reduce the matrices, and assign the tiers."""
+    """Record what the suites test, before any selection; then assign the tiers, and select the cases."""
 
     def deselect(omitted):
         config.hook.pytest_deselected(items=list(omitted))
         items[:] = [item for item in items if item not in omitted]
 
     deselect(limit_separate_jobs(items))
+    _record_compatibility(config, items)
+    budget = config.getoption("--budget")
+    if budget is not None:  # any case may be drawn; the marker says that `make test` omits it
+        of_scripts = {item for item in items if item.path.parent in TESTS_OF_SCRIPTS}
+        for item in of_scripts | only_in_full_matrix(items):
+            item.add_marker(pytest.mark.full_matrix)
+    elif not config.getoption("--full-matrix"):
+        deselect(only_in_full_matrix(items, of_one_method=bool(config.getoption("--method"))))
+    tiers.mark_tiers(items)
+    if config.getoption("--one-case-each"):
+        deselect(beyond_one_case_each(items))
+    if name := config.getoption("--method"):
+        deselect({item for item in items if find(name).key not in tiers.methods_of(item)})
+    if budget is not None:
+        changed = Path(config.getoption("--changed")).read_text(encoding="utf-8").split()
+        deselect({*items} - within_budget(items, budget, config.getoption("--seed"), changed))
+
+
+def _record_compatibility(config, items):
     table: dict[str, dict[str, str]] = {}
     for item in items:
         mark = item.get_closest_marker("compatible")
@@ -148,15 +173,6 @@ def pytest_collection_modifyitems(config, items):
         (ROOT / FILE).write_text(
             json.dumps(config.stash[PAIRS], indent=2, ensure_ascii=False) + "\n"
         )
-    if not config.getoption("--full-matrix"):
-        deselect(only_in_full_matrix(items, keeps_matrices=bool(config.getoption("--method"))))
-    tiers.mark_tiers(items)
-    if config.getoption("--one-case-each"):
-        deselect(beyond_one_case_each(items))
-    elif not (config.getoption("--full-matrix") or config.getoption("--method")):
-        deselect(beyond_the_samples(items))
-    if name := config.getoption("--method"):
-        deselect({item for item in items if find(name).key not in tiers.methods_of(item)})
 
 
 @pytest.hookimpl(wrapper=True)

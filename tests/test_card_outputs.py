@@ -7,13 +7,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from support.markers import in_full_matrix
 
 from lightning_sgd.cli import main
 
 ROOT = Path(__file__).parents[1]
-IN_CI = "rank_collapse", "ml_bfgs"
-"""The other cards need ``--full-matrix``, since each trains its example to the end."""
 NUMBER = re.compile(r"(?<![\w.])\d+(?:\.\d+)?")
 
 
@@ -21,8 +18,7 @@ def quotes():
     for card in sorted(ROOT.glob("docs/methods/*.md")):
         found = re.findall(r"(.*)\n\n```text\n((?s:.*?))```", card.read_text("utf-8"))
         for line, quote in found:
-            case = pytest.param if card.stem in IN_CI else in_full_matrix
-            yield case(line, quote, id=f"{card.stem}-{quote.partition(':')[0]}")
+            yield pytest.param(line, quote, id=f"{card.stem}-{quote.partition(':')[0]}")
 
 
 def words_and_numbers(text):
@@ -35,6 +31,7 @@ def words_and_numbers(text):
 
 @pytest.mark.filterwarnings("ignore:SkipBadSteps found")  # what its example shows
 @pytest.mark.parametrize(("line", "quote"), list(quotes()))
+@pytest.mark.measurement
 def test_a_card_quotes_what_its_command_prints(line, quote, tmp_path, monkeypatch):
     command = re.search(r"`((?:lightning-sgd fit|python) .*?)`", line)
     assert command, "name the command in the line before its output"

@@ -17,7 +17,7 @@ pytestmark = [
 
 STEPS = (
     *(".venv/.dev", "build"),
-    *("lint", "try-wheel", "docs", "examples", "defaults", "test", "test-rest"),
+    *("lint", "try-wheel", "docs", "examples", "test", "test-sample"),
 )
 
 
@@ -47,11 +47,16 @@ def test_the_summary_adds_up_the_cpu_time_of_each_file_and_names_ten(root, tmp_p
     assert re.search(r"In all 0\.\d CPU min", summary)
 
 
+def test_the_summary_says_how_to_repeat_the_sample(root, tmp_path):
+    line = "The seed is 7. To repeat this sample: make test-sample SEED=7"
+    assert f"\n{line}\n" in run(root, tmp_path, {"test-sample": f"{line}\\n'; printf '"})[2]
+
+
 def test_a_step_shows_its_progress_before_it_ends(root, tmp_path, monkeypatch):
     monkeypatch.setenv("PROGRESS_SECONDS", "0.1")
     shutil.copytree(root / ".ci", tmp_path / ".ci")
     waiting = "echo '... [ 42%]'; until grep -q 42% output; do sleep 0.1; done"
-    (tmp_path / "Makefile").write_text(f"test-rest:\n\t@{waiting}\n.DEFAULT:\n\t@true\n")
+    (tmp_path / "Makefile").write_text(f"test-sample:\n\t@{waiting}\n.DEFAULT:\n\t@true\n")
     output = tmp_path / "output"
     with output.open("w") as file:
         subprocess.run(

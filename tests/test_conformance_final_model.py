@@ -97,7 +97,6 @@ def check(folder, rank, names, ending):
     return state, all(torch.allclose(*pair, rtol=1e-12, atol=1e-12) for pair in pairs)
 
 
-@pytest.mark.sampled
 @pytest.mark.matrix
 @pytest.mark.parametrize("shift", range(len(ENDINGS)))
 @pytest.mark.parametrize("name", SUBJECTS)

@@ -82,7 +82,6 @@ class Freezer(Callback):
 
 
 @each("callback")
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("at", "statistics_only"), [(0, False), (4, False), (4, True)], ids=["start", "later", "eval"]
 )
@@ -105,7 +104,6 @@ class KeepsGradients(NormalizedRegression):
 
 @each("strategy")
 @pytest.mark.ranks
-@pytest.mark.sampled
 def test_strategies(tmp_path, name):
     callbacks = [Freezer({0: ["net.3"], 4: ["net.0", "net.1"]}), build("TailAveraging")]
     Run(tmp_path, build(name, **FORK), KeepsGradients(sgd), val=loader(2), callbacks=callbacks)

@@ -45,7 +45,6 @@ def printed(method, command, root, capsys, tmp_path):
 
 
 @METHODS
-@pytest.mark.sampled
 def test_the_printed_example_prints_itself_again(method, command, printed, capsys):
     first = printed.read_text()
     with pytest.raises(SystemExit):
@@ -61,7 +60,6 @@ def test_the_printed_example_prints_itself_again(method, command, printed, capsy
 @pytest.mark.filterwarnings("ignore:.*could not find the monitored key:UserWarning")
 @pytest.mark.filterwarnings("ignore:`max_steps=20` ends training in the middle of stage 0")
 @METHODS
-@pytest.mark.sampled
 @pytest.mark.matrix(by_family=True)
 @pytest.mark.ranks
 def test_the_printed_example_resumes_in_the_middle_of_an_epoch(method, command, printed, tmp_path):

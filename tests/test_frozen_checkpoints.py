@@ -31,7 +31,10 @@ KEY = "lightning_sgd"
 PLUGINS = [plugin for plugin in plugins() if plugin.kind not in ("model", "data")]
 
 # The resumed run keeps its files apart on purpose.
-pytestmark = pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning")
+pytestmark = [
+    pytest.mark.stored,
+    pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning"),
+]
 
 
 @pytest.fixture(scope="module")

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 from support import extras
-from support.markers import beyond_the_samples, covering, only_in_full_matrix
+from support.markers import covering, only_in_full_matrix
 from support.rank_processes import run_as_torchrun
 
 from lightning_sgd.catalogue import CATALOGUE, plugins
@@ -40,7 +40,7 @@ def test_a_matrix_by_family_has_one_strategy_of_each_family_unless_a_method_is_t
     kept = {item.name for item in {*items} - only_in_full_matrix(items)}
     assert len(kept & {"LocalSGDStrategy", "OverlapLocalSGDStrategy", "GossipPGAStrategy"}) == 1
     assert (len(kept), kept > {"HogwildStrategy", "ElasticLocalSGDStrategy"}) == (4, True)
-    assert not only_in_full_matrix(items, keeps_matrices=True)
+    assert not only_in_full_matrix(items, of_one_method=True)
 
 
 def test_a_matrix_by_family_has_one_method_of_each_kind():
@@ -51,28 +51,6 @@ def test_a_matrix_by_family_has_one_method_of_each_kind():
     kept = (item.callspec.params["method"] for item in {*items} - only_in_full_matrix(items))
     kinds = sorted(method.plugins[0].kind for method in kept)
     assert kinds == ["callback", "lr_scheduler", "model", "optimizer", "strategy"]
-
-
-def cases_of(function, values, *markers):
-    marks = dict.fromkeys(markers, True)
-    items = [Mock(function=function, path="file", get_closest_marker=marks.get) for _ in values]
-    for item, value in zip(items, values, strict=True):
-        item.name = f"{function}[{value}]"
-        item.callspec.params = {"value": value}
-    return items
-
-
-def test_the_sampled_tests_of_a_file_run_a_third_of_their_cases_and_take_turns():
-    tests = [cases_of(name, range(7), "sampled") for name in "abc"]
-    omitted = beyond_the_samples([item for cases in tests for item in cases])
-    kept = [[item for item in cases if item not in omitted] for cases in tests]
-    assert [len(cases) for cases in kept] == [3, 3, 3]
-    assert {item.callspec.params["value"] for cases in kept for item in cases} == set(range(7))
-
-
-def test_sampling_omits_no_unmarked_case_and_none_of_the_core():
-    items = [*cases_of("a", range(7)), *cases_of("b", range(7), "sampled", "core")]
-    assert not beyond_the_samples(items)
 
 
 @pytest.mark.parametrize(

@@ -200,7 +200,6 @@ def trainer_with(name, ending, max_epochs, folder):
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")  # of runs that are too short to measure
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", NAMES)
 def test_a_fit_applies_only_listed_patches_and_leaves_none(name, tmp_path, monkeypatch):
     (first := trainer_with(name, "returns", 1, tmp_path)).fit(Model("returns"))

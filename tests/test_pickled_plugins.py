@@ -19,7 +19,10 @@ ARCHIVES = sorted(Path(__file__).parent.glob("checkpoints/*/plugins.zip"))
 OLDER = "d914324b", "ed7cf797", "75334aee"
 """These have no strategies from after a ``fit``, and their pickles train only with ``--full-matrix``."""
 
-pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="the files hold a PosixPath")
+pytestmark = [
+    pytest.mark.stored,
+    pytest.mark.skipif(sys.platform == "win32", reason="the files hold a PosixPath"),
+]
 
 
 def parts_of(plugin):

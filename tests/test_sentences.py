@@ -45,7 +45,6 @@ def runs():
             yield pytest.param(names, num_steps, id=f"{names[0]}-{num_steps}", marks=marks + more)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("names", "num_steps"), list(runs()))
 def test_end_messages_agree_with_the_log(tmp_path, names, num_steps):
     settings = trainings()[names]

@@ -414,7 +414,6 @@ def test_trades_needs_whole_batches(tmp_path):
 
 
 @pytest.mark.ranks
-@pytest.mark.sampled
 @pytest.mark.parametrize("objective", ["trades", "free", "fast"])
 def test_other_objectives_on_two_ranks(tmp_path, objective):
     attack = LpAttack("linf", 0.1, steps=2)

@@ -52,7 +52,6 @@ class Large(Callback):
 
 
 @pytest.mark.ranks
-@pytest.mark.sampled
 @pytest.mark.parametrize("rule", ["filter", "krum", "median", "nnm+trmean"])
 @pytest.mark.filterwarnings("ignore:Gradients are still local")  # `Large` edits them on purpose
 @pytest.mark.filterwarnings("ignore:The gradient of rank 3")

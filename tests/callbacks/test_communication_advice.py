@@ -271,7 +271,6 @@ def test_a_strategy_ends_with_the_numbers_of_the_monitor(run, plan, monitor):
     assert bool(found["warnings"]) != monitor
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "name",
     [

@@ -9,8 +9,6 @@ from support.callback_training import Training
 
 from lightning_sgd.catalogue import plugins
 
-pytestmark = pytest.mark.sampled
-
 WITHOUT_ARGUMENTS = [each for each in plugins("callback") if each.name == "SkipBadSteps"]
 WITH_ARGUMENTS = [each for each in plugins("callback") if each not in WITHOUT_ARGUMENTS]
 

@@ -15,8 +15,6 @@ from support.watching import assert_equal
 
 import lightning_sgd
 
-pytestmark = pytest.mark.sampled
-
 REQUIRED = {
     "AdversarialTraining": {"attack": lightning_sgd.LpAttack("linf", 0.1, steps=1, bounds=None)}
 }

@@ -11,8 +11,6 @@ from support.settings import SETTINGS
 
 from lightning_sgd.catalogue import plugins
 
-pytestmark = pytest.mark.sampled
-
 CALLBACKS = list(plugins("callback"))
 AUTOMATIC = [plugin for plugin in CALLBACKS if plugin.name == "BatchSizeDoubling"]
 """Those that decide when the Trainer makes a step."""

@@ -14,8 +14,6 @@ from support.training import trainer
 from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader
 
-pytestmark = pytest.mark.sampled
-
 MODELS = {
     "lora": lambda: CausalLM(tiny_gpt2(dropout=0.1)),
     "tied": lambda: CausalLM(tiny_gpt2(lora_rank=None)),

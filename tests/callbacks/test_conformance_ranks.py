@@ -7,7 +7,7 @@ from support import callback_checks as checks
 from support import callback_interruptions as interruptions
 from support.markers import in_full_matrix
 
-pytestmark = [pytest.mark.ranks, pytest.mark.sampled]
+pytestmark = pytest.mark.ranks
 
 
 @pytest.mark.compatible("2 ranks (DDP)")

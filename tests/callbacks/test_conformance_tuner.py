@@ -10,8 +10,6 @@ from support.callback_training import Classifier, Training, digits
 
 from lightning_sgd.catalogue import plugins
 
-pytestmark = pytest.mark.sampled
-
 
 @pytest.fixture(autouse=True)
 def _no_garbage_collection(monkeypatch):

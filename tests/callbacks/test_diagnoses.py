@@ -191,7 +191,6 @@ CONTROLS = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", CONTROLS)
 @pytest.mark.parametrize(
     "kinds",
@@ -391,7 +390,6 @@ def test_priority_sampling_names_wrong_targets_in_the_whole_data_set(run):
 # TailIndexMonitor.
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "optimizer", [partial(Adam, lr=0.01), partial(SGD, lr=0.002, momentum=0.9)], ids=["Adam", "SGD"]
 )
@@ -674,7 +672,6 @@ class Valley(LightningModule):
         return SGD(self.parameters(), lr=1.0, momentum=0.9)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("curvature", [0.3, 2.8, 3.2])
 def test_weights_that_oscillate_do_not_inflate_the_noise_scale(run, monkeypatch, curvature):
     """Training is stable up to a curvature of 3.8. Successive steps alone give 3 and 300 times the truth near it."""

@@ -66,7 +66,6 @@ def fit_noise(tmp_path, monitor, law, batch_size=1, **settings):
 # The measurement
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("law", LAWS)
 def test_noise_of_a_known_law_is_recognised(tmp_path, law):
     monitor = watch(num_batches=128, num_directions=100, log_layers=True)

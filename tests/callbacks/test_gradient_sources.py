@@ -301,7 +301,6 @@ def collect(tmp_path, strategy, ranks=2, **settings):
 
 
 @pytest.mark.ranks
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", STRATEGIES)
 @pytest.mark.parametrize(
     ("source", "accumulate"), [("ranks", 1), ("ranks", 2), ("microbatches", 2)]

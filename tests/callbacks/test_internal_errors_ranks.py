@@ -132,7 +132,6 @@ def sweep(folder, name, rank):
     return plain, healthy, runs
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", CASES)
 def test_training_is_unchanged_wherever_one_rank_fails(tmp_path, name):
     found = run_ranks(partial(sweep, tmp_path, name), 2, tmp_path)

@@ -189,7 +189,6 @@ OTHERS = {
 }  # fmt: skip
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", [*SEPARABLE, *OTHERS])
 def test_a_score_is_the_loss_of_the_sample_alone(tmp_path, name):
     loss = (SEPARABLE | OTHERS)[name]
@@ -199,7 +198,6 @@ def test_a_score_is_the_loss_of_the_sample_alone(tmp_path, name):
     torch.testing.assert_close(monitored.state_dict(), expected, rtol=0, atol=0)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", SEPARABLE)
 def test_priority_sampling_weights_and_scores_the_same_samples(tmp_path, name):
     loss, steps = SEPARABLE[name], []

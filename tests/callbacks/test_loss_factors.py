@@ -241,7 +241,6 @@ SCHEDULES = {
 }  # fmt: skip
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("is_alone", [False, True])
 @pytest.mark.parametrize("name", SCHEDULES)
 def test_a_schedule_counts_with_its_value(tmp_path, name, is_alone):

@@ -60,7 +60,6 @@ def tokens(container=dict):
     )
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "make",
     [TailIndexMonitor, CriticalBatchSizeMonitor, partial(GaussianityMonitor, num_directions=8)],

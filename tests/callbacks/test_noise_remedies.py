@@ -155,7 +155,6 @@ def follow(message, settings):
 
 
 @each_monitor
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", SITUATIONS)
 @mock.patch("lightning_sgd.callbacks._monitoring.gradient_collector.MAX_BYTES", 40_000)
 @pytest.mark.usefixtures("verbose")

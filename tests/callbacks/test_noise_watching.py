@@ -386,7 +386,6 @@ HOLDERS = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", HOLDERS)
 @pytest.mark.parametrize("make", [random.Random, np.random.default_rng], ids=["Python", "NumPy"])
 def test_extra_passes_restore_a_generator_in_any_container(make, name):

@@ -173,7 +173,6 @@ def test_cheap_looks_go_on_between_full_looks(tmp_path, monkeypatch, caplog):
 
 
 @pytest.mark.filterwarnings("ignore:RankMonitor found that the features")  # under the decay
-@pytest.mark.sampled
 @pytest.mark.parametrize("epochs", [1, 3, 20])
 @pytest.mark.parametrize("cost", [0.001, 0.003, 0.01])
 def test_defaults_give_five_points_for_three_percent(tmp_path, monkeypatch, cost, epochs):

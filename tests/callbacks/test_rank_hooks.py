@@ -140,7 +140,6 @@ def test_a_scripted_network_keeps_the_ranks_of_its_weights(tmp_path, caplog):
 
 
 @pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor")  # torch's own, in tracing
-@pytest.mark.sampled
 @pytest.mark.parametrize("way", ["module", "hooked", "in place", "function", "everything"])
 def test_nothing_is_compiled_again(tmp_path, caplog, way):
     def train(*callbacks):

@@ -115,7 +115,6 @@ ORDINARY = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", ORDINARY)
 def test_an_ordinary_program_is_left_alone(tmp_path, caplog, name):
     with caplog.at_level(logging.INFO):
@@ -520,6 +519,7 @@ def test_the_verdict_resumes(tmp_path, step):
 
 
 @pytest.mark.filterwarnings("ignore:Checkpoint directory", "ignore:You.re resuming from")
+@pytest.mark.stored
 def test_a_collapse_in_a_checkpoint_of_0_6_0_stays_one(tmp_path, root):
     """That release wrote it after two epochs of this run, with ``Shrinks({3: 1e-9})``."""
     stored = root / "tests" / "checkpoints" / "e640632b" / "rank-collapsed" / "middle.ckpt"

@@ -64,7 +64,6 @@ def train(folder, rank, num_ranks, strategy, resume=None, *, averages=True, keep
 
 
 @TAIL_AVERAGING
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", STRATEGIES)
 @pytest.mark.parametrize("keep", [False, True], ids=["last", "kept"])
 @pytest.mark.matrix
@@ -93,7 +92,6 @@ def test_the_sharded_average_is_the_mean_of_the_iterates_and_resumes(tmp_path, p
 
 
 @TAIL_AVERAGING
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", ["one file", "two replicas"])
 def test_a_weights_only_checkpoint_holds_the_average_of_the_unsharded_run(tmp_path, plugin, name):
     num_ranks, strategy = STRATEGIES[name]

@@ -86,6 +86,7 @@ def test_the_module_its_hooks_and_later_checkpoints_get_the_average(tmp_path, ca
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="the file holds a PosixPath")
+@pytest.mark.stored
 def test_a_callback_that_a_release_has_pickled_knows_both_weights(tmp_path):
     file = Path(__file__).parents[1] / "checkpoints/75334aee/pickled_callback/tail_averaging.pt"
     saved, module = torch.load(file, weights_only=False), Model()
@@ -246,7 +247,6 @@ def test_under_a_strategy_each_hook_saves_the_average_and_the_last_iterate(tmp_p
 
 
 @pytest.mark.ranks
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "strategy",
     [

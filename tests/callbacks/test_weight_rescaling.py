@@ -402,7 +402,6 @@ def test_all_ranks_end_with_the_same_weights(tmp_path, name):
 
 @pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning")
 @pytest.mark.filterwarnings("ignore:You're resuming from a checkpoint that ended before the epoch")
-@pytest.mark.sampled
 @pytest.mark.parametrize("interrupted_at", [6, 7, 8, 10])
 @pytest.mark.parametrize(
     "settings",

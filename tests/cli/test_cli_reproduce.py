@@ -1,4 +1,4 @@
-"""``lightning-sgd reproduce``: verdicts, failures, Ctrl-C, and how it goes on. `make examples` makes the quick runs."""
+"""``lightning-sgd reproduce``: verdicts, failures, Ctrl-C, and how it goes on. `make matrix` makes the quick runs."""
 
 from __future__ import annotations
 

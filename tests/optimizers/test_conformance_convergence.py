@@ -80,7 +80,6 @@ def test_every_implementation_stays_converged(make, plugin, implementation, dtyp
 
 
 @pytest.mark.filterwarnings("ignore:`strength` has no effect")  # with constraints
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "variant"),
     [

@@ -74,7 +74,6 @@ def assert_equal(a, b, path="checkpoint"):
 
 # The resumed run keeps its files apart on purpose.
 @pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning")
-@pytest.mark.sampled
 @pytest.mark.parametrize("world_size", [1, 2, pytest.param(4, marks=pytest.mark.full_matrix)])
 @pytest.mark.compatible("exact resume in mid-epoch (1, 2 and 4 ranks)")
 @pytest.mark.ranks

@@ -88,6 +88,7 @@ def test_any_argument_of_the_anchor_selects_it(settings, rule):
 
 
 @pytest.mark.parametrize("name", ["local_sgd", "gossip_pga", "overlap_local_sgd"])
+@pytest.mark.stored
 def test_a_checkpoint_of_0_7_0_keeps_its_defaults_through_later_checkpoints(name, released):
     first = chosen(name, 4, released(name))
     for strategy in first, chosen(name, 4, checkpoint_of(first)):
@@ -101,17 +102,20 @@ def test_a_checkpoint_of_0_7_0_keeps_its_defaults_through_later_checkpoints(name
 
 
 @pytest.mark.parametrize("name", ["local_sgd", "gossip_pga"])
+@pytest.mark.stored
 def test_an_earlier_checkpoint_with_corrections_continues_with_them(name, root):
     path = root / "tests" / "checkpoints" / "d914324b" / f"{name}-drift" / "middle.ckpt"
     assert chosen(name, 2, torch.load(path, weights_only=True)).drift_correction is True
 
 
+@pytest.mark.stored
 def test_arguments_take_precedence_over_a_checkpoint(released):
     given = partial(LocalSGDStrategy, 3, optimizer_state="match", lr_compensation=True)
     strategy = chosen(given, 4, released("local_sgd"))
     assert (strategy.period, strategy.state_policy, strategy.lr_compensation) == (3, "match", True)
 
 
+@pytest.mark.stored
 def test_the_anchor_of_0_7_0_gets_no_measured_factor(released):
     make = partial(OverlapLocalSGDStrategy, lr_compensation=True)
     first = chosen(make, 4, released("overlap_local_sgd"))
@@ -128,6 +132,7 @@ def test_the_anchor_with_all_of_the_papers_arguments_gets_the_defaults():
 
 
 @pytest.mark.parametrize("other", [None, "byzantine", "gossip_pga"])
+@pytest.mark.stored
 def test_a_checkpoint_of_another_strategy_decides_nothing(other, released):
     checkpoint = {"state_dict": {}} if other is None else released(other)
     strategy = chosen("local_sgd", 4, checkpoint)
@@ -135,6 +140,7 @@ def test_a_checkpoint_of_another_strategy_decides_nothing(other, released):
     assert chosen(ElasticLocalSGDStrategy, 1, checkpoint).lr_compensation
 
 
+@pytest.mark.stored
 def test_an_elastic_checkpoint_without_the_compensation_continues_without_it(root):
     path = root / "tests" / "checkpoints" / "ElasticLocalSGDStrategy" / "middle.ckpt"
     checkpoint = torch.load(path, weights_only=True)
@@ -197,6 +203,7 @@ def test_the_start_message_says_why_it_stays_off(strategy, make, reason):
     assert with_optimizer(strategy, make, num_ranks=1)._opening_advice() == []
 
 
+@pytest.mark.stored
 def test_an_uncompensated_checkpoint_is_told_how_to_turn_it_on(released):
     strategy = with_optimizer("local_sgd", optim.Adam, checkpoint=released("local_sgd"))
     assert "trained without it. Pass `lr_compensation=True`" in full_text(

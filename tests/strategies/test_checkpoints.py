@@ -42,7 +42,6 @@ from lightning_sgd.strategies._checkpoints.placement import in_memory
 
 pytestmark = [
     pytest.mark.ranks,
-    pytest.mark.sampled,
     # The resumed run keeps its files apart on purpose.
     pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning"),
 ]
@@ -344,6 +343,7 @@ STRATEGIES = [
 
 
 @pytest.mark.filterwarnings("ignore:The loaded checkpoint was produced with Lightning")
+@pytest.mark.stored
 def test_a_checkpoint_of_another_of_our_strategies_starts_from_the_averaged_model(
     plugin, root, tmp_path
 ):

@@ -183,7 +183,6 @@ def single_peer(**methods):
     )
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("kind", "outer"), [("int2", None), ("int1", None), ("int2", partial(torch.optim.SGD, lr=1.0))]
 )

@@ -18,7 +18,7 @@ from support.training import Regression, TwoOptimizers, by_hand, loss_of, traine
 from support.warm_up import warm_up_compiler
 from torch.utils.data import DataLoader, Sampler
 
-pytestmark = [pytest.mark.ranks, pytest.mark.sampled]
+pytestmark = pytest.mark.ranks
 
 
 class Validated(Regression):

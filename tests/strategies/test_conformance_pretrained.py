@@ -22,7 +22,7 @@ from lightning_sgd import (
     TrajectoryRegularization,
 )
 
-pytestmark = [pytest.mark.ranks, pytest.mark.sampled]
+pytestmark = pytest.mark.ranks
 
 BALLAST = 2**18
 

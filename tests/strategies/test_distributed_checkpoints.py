@@ -61,6 +61,7 @@ def frozen(root, request, tmp_path):
 
 @pytest.mark.core
 @pytest.mark.ranks
+@pytest.mark.stored
 def test_the_frozen_folder_resumes(frozen, tmp_path):
     strategy = partial(FILE, ranks_per_replica=2)
 
@@ -73,6 +74,7 @@ def test_the_frozen_folder_resumes(frozen, tmp_path):
     torch.testing.assert_close(final, torch.load(frozen.with_name("final.pt")), rtol=0, atol=1e-10)
 
 
+@pytest.mark.stored
 def test_a_part_is_a_checkpoint_that_torch_reads(frozen, tmp_path):
     from torch.distributed.checkpoint import load
 

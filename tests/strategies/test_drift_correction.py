@@ -254,7 +254,6 @@ class Clipping(Quadratic):
 
 
 @pytest.mark.ranks
-@pytest.mark.sampled
 @pytest.mark.parametrize("algorithm", CLIP)
 def test_manual_clipping_follows_the_correction_as_the_trainers_does(tmp_path, algorithm):
     def work(rank):

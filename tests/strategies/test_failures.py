@@ -52,7 +52,6 @@ def train(make, folder, module, data=None, ranks=2, timeout=HANG_SECONDS, every=
 
 
 @pytest.mark.compatible("a rank that raises")
-@pytest.mark.sampled
 def test_a_rank_that_raises_is_named_by_all_others(make, tmp_path):
     work = train(make, tmp_path, Failing(raises), ranks=4)
     outcomes = run_as_torchrun(work, 4, tmp_path)
@@ -72,7 +71,6 @@ def test_rank_0_keeps_the_store_and_is_named_too(make, tmp_path):
 
 
 @pytest.mark.compatible("a rank that is killed")
-@pytest.mark.sampled
 def test_a_rank_that_is_killed_is_named(make, tmp_path):
     outcomes = run_as_torchrun(train(make, tmp_path, Failing(killed), ranks=4), 4, tmp_path)
     assert outcomes[1].exit_code == -signal.SIGKILL
@@ -126,7 +124,6 @@ def bury(processes):
 
 
 @pytest.mark.compatible("a rank that stalls for seconds")
-@pytest.mark.sampled
 def test_a_rank_that_stands_still_for_longer_is_given_up(make, tmp_path):
     work = train(make, tmp_path, Failing(stopped), timeout=short_timeout(), max_epochs=2)
     outcomes = run_as_torchrun(work, 2, tmp_path, meanwhile=bury)
@@ -158,7 +155,6 @@ class Stream(IterableDataset):
         return (samples()[index] for index in range(40 if rank == 0 else 28))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("every", [0, 1])
 @pytest.mark.compatible("a rank that runs out of data")
 @pytest.mark.matrix
@@ -189,7 +185,6 @@ def test_a_rank_that_runs_out_of_data_after_a_round_is_found_out_too(tmp_path):
 @pytest.mark.filterwarnings("ignore:.*was called without a model:UserWarning")
 @pytest.mark.filterwarnings("ignore:.*there is no last checkpoint available:UserWarning")
 @pytest.mark.compatible("OnExceptionCheckpoint")
-@pytest.mark.sampled
 @pytest.mark.parametrize("rank", [0, 1])
 @pytest.mark.matrix
 def test_a_checkpoint_on_an_exception_does_not_wait_for_the_failed_rank(make, tmp_path, rank):

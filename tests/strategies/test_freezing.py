@@ -21,7 +21,6 @@ pytestmark = pytest.mark.ranks
 SCHEDULE = {0: [0], 4: [], 5: [2], 7: [0], 9: [0, 2], 12: [2]}
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_frozen_layers_stay_equal_and_still_and_the_run_resumes(tmp_path, variant):
     module = Scheduled(SCHEDULE)
@@ -62,7 +61,6 @@ class Bystander(Regression):
         self.unused.requires_grad_(not (self.flips and batch_idx in (3, 4)))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("variant", ["tail", "outer", "gossip", "anchor", "delayed", "momentum"])
 def test_other_layers_keep_their_state(tmp_path, variant):
     plain, run = (Run(tmp_path, build(variant), Bystander(flips)) for flips in (False, True))

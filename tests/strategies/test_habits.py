@@ -15,7 +15,6 @@ from lightning_sgd.catalogue import plugins
 
 pytestmark = [
     pytest.mark.ranks,
-    pytest.mark.sampled,
     pytest.mark.filterwarnings("ignore:Checkpoint directory .* is not empty"),
     pytest.mark.filterwarnings("ignore:ScheduleFreeSGD gets signs"),
 ]

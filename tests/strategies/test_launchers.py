@@ -117,7 +117,6 @@ def test_two_nodes_are_refused_by_the_constructor_of_the_trainer(make, tmp_path)
 
 @pytest.mark.ranks
 @pytest.mark.compatible("torchrun --max-restarts")
-@pytest.mark.sampled
 @pytest.mark.matrix(by_family=True)
 def test_torchrun_restarts_after_a_rank_was_killed_as_if_nothing_had_happened(
     plugin, request, tmp_path

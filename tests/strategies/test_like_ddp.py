@@ -419,7 +419,6 @@ class Sparse(With):
 
 @FEW_VOTERS
 @pytest.mark.filterwarnings("ignore:Sparse (CSR|invariant)")
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "strategy", [*STRATEGIES, partial(LOCAL, save_distributed_checkpoint=True)]
 )

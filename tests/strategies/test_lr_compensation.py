@@ -408,7 +408,6 @@ class ShardedTied(Tied, replica_checkpoints.ShardedTied):
 
 
 @pytest.mark.ranks
-@pytest.mark.sampled
 @pytest.mark.matrix
 @pytest.mark.parametrize("module", [Tied, ShardedTied])
 @pytest.mark.parametrize(

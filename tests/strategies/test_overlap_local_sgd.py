@@ -487,7 +487,6 @@ def fail(tmp_path, failures, ranks, every, meanwhile=None):
 
 @pytest.mark.drill
 @pytest.mark.ranks
-@pytest.mark.sampled
 @pytest.mark.parametrize("every", [0, 1])
 @pytest.mark.parametrize("step", [3, 5])
 def test_a_rank_that_is_killed_is_named_at_once(tmp_path, step, every):

@@ -167,7 +167,6 @@ def _imported(tmp_path_factory):
 
 
 @pytest.mark.usefixtures("_imported")
-@pytest.mark.sampled
 @pytest.mark.matrix
 @pairs(plugins("optimizer"), "all monitors and settings")
 def test_all_monitors_leave_every_pair_as_it_is(strategy, plugin, tmp_path):

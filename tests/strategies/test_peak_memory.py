@@ -110,7 +110,6 @@ def no_mapping(*args, **kwargs):
 
 
 @pytest.mark.ranks
-@pytest.mark.sampled
 @pytest.mark.parametrize(("strategy", "module"), [(DILOCO, Tied), (SHARDED, ShardedTied)])
 def test_the_file_is_the_same_from_memory_and_from_the_disk(tmp_path, strategy, module):
     def work(rank):
@@ -140,7 +139,6 @@ def test_the_file_is_the_same_from_memory_and_from_the_disk(tmp_path, strategy, 
 
 @on_linux
 @pytest.mark.ranks
-@pytest.mark.sampled
 @pytest.mark.parametrize(("strategy", "module"), [(LOCAL, Tied), (SHARDED, ShardedTied)])
 def test_a_full_disk_raises_on_all_ranks_and_keeps_the_previous_file(tmp_path, strategy, module):
     import resource

@@ -103,7 +103,6 @@ SIGNALS = [
 """With the error that Lightning makes of each."""
 
 
-@pytest.mark.sampled
 @pytest.mark.matrix
 @pytest.mark.parametrize(
     ("batches", "every", "steps"),
@@ -141,7 +140,6 @@ def test_a_second_ctrl_c_stops_at_once(make, tmp_path):
     assert "Rank 1 raised KeyboardInterrupt" in first.error
 
 
-@pytest.mark.sampled
 @pytest.mark.matrix(by_family=True)
 def test_the_signal_of_slurm_writes_one_checkpoint_of_all_ranks(
     make, through, tmp_path, monkeypatch
@@ -335,7 +333,6 @@ def test_with_all_defaults_a_step_between_rounds_waits_for_no_rank(tmp_path, str
             assert steps == [1, *range(period, 49, period)]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ROUNDS)
 @pytest.mark.parametrize(
     ("batches", "ahead"),
@@ -691,7 +688,6 @@ def test_the_connection_is_not_idle_while_a_rank_is_busy(tmp_path):
     assert (tmp_path / "outcome.1").exists()
 
 
-@pytest.mark.sampled
 def test_the_debug_wrapper_finds_no_mismatch(make, tmp_path):
     """On three ranks, where rank 0 receives more parts of a checkpoint than the others send."""
 

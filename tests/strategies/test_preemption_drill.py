@@ -193,7 +193,6 @@ def test_a_preempted_job_resumes_bitwise(
 # The other rows of the table of events, and other kinds of jobs.
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("moment", "workers", "settings"),
     [

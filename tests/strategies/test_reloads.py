@@ -156,7 +156,6 @@ def check_new_weights_need_evidence(train, module, **settings):
         assert num_warnings == (run.is_global_zero and not restarts)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("num_ranks", "module", "strategies"),
     [
@@ -190,7 +189,6 @@ def test_a_rollback_leaves_nothing_of_the_diverged_run(
 
 
 @pytest.mark.filterwarnings("ignore:Be aware that when using `ckpt_path`")
-@pytest.mark.sampled
 @pytest.mark.parametrize("hook", HOOKS)
 def test_a_checkpoint_right_after_a_rollback_resumes_exactly(tmp_path, hook):
     is_late = hook == "on_train_epoch_end"

@@ -41,7 +41,6 @@ def fit(folder, rank, num_ranks, strategy, module, **settings):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("num_ranks", "runs"), [(2, EVERY_STRATEGY), (4, WITH_FURTHER_CONNECTIONS)], ids=["2", "4"]
 )

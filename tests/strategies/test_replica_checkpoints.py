@@ -54,7 +54,6 @@ def through_and_resumed(folder, rank, num_ranks, strategy, module, callbacks=lis
     return through, resumed
 
 
-@pytest.mark.sampled
 @pytest.mark.matrix
 @pytest.mark.parametrize(
     ("name", "module"),
@@ -147,7 +146,6 @@ def path_of(saved, module, is_folder):
     return saved[0] / f"{module.__name__}-{is_folder}" / "4.ckpt"
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("num_ranks", "cases", "why"),
     [

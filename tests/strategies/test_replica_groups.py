@@ -66,7 +66,6 @@ def of_two(strategy, **settings):
 
 
 @pytest.mark.ranks
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", AVERAGING)
 def test_two_replicas_of_two_ranks_equal_two_ranks_with_doubled_batches(name, tmp_path):
     settings = (
@@ -303,7 +302,6 @@ class ShardedClassifier(Classifier):
 
 
 @pytest.mark.ranks
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("strategy", "module"),
     [
@@ -354,7 +352,6 @@ class Happens(Callback):
 
 @pytest.mark.drill
 @pytest.mark.ranks
-@pytest.mark.sampled
 @pytest.mark.parametrize("module", [Whole, Sharded])
 # By default the other replica may be ahead, by up to two rounds of two steps.
 @pytest.mark.parametrize(

@@ -104,7 +104,6 @@ ORDERS = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("order", ORDERS)
 def test_a_layer_of_two_optimizers_has_one_round(tmp_path, order):
     module = partial(TwoLosses, ORDERS[order])
@@ -197,7 +196,6 @@ def saver(path):
     )
 
 
-@pytest.mark.sampled
 @pytest.mark.matrix
 @pytest.mark.parametrize("module", [TwoLosses, SharedLater])
 @pytest.mark.parametrize("name", RULES | COMPRESSED)

@@ -45,7 +45,7 @@ CLIPS = {
 
 @pytest.fixture(
     scope="module",
-    # The oracles need the run on two ranks, so `make test-rest` would only repeat it.
+    # The oracles need the run on two ranks, so `make test-sample` would only repeat it.
     params=[
         pytest.param(2, marks=pytest.mark.core),
         pytest.param(4, marks=pytest.mark.full_matrix),

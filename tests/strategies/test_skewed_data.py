@@ -23,7 +23,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from lightning_sgd import GossipPGAStrategy, LocalSGDStrategy, OverlapLocalSGDStrategy
 
-# The oracles need the one run that all tests read, so `make test-rest` would only repeat it.
+# The oracles need the one run that all tests read, so `make test-sample` would only repeat it.
 pytestmark = [pytest.mark.ranks, pytest.mark.core]
 
 NUM_RANKS, NUM_STEPS, WIDTH, LR = 4, 84, 24, 0.05

@@ -32,7 +32,6 @@ class EverySecondBatch(Regression):
             self.optimizers().zero_grad()
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("module", "every"), [(Regression, 5), (Regression, 7), (EverySecondBatch, 10)]
 )

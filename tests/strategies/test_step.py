@@ -468,6 +468,7 @@ class TestOnTwoRanks:
     def test_the_phases_stay_eager_in_a_compiled_training_step(self, ranks):
         torch.testing.assert_close(ranks[0]["compiled"]["weights"], by_hand())
 
+    @pytest.mark.stored
     def test_a_strategy_that_a_release_has_pickled_trains(self, ranks):
         assert_same(ranks[0], "pickled", ("int2", "Wrapped"))
 

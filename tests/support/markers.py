@@ -1,8 +1,7 @@
-"""What the markers ``ranks``, ``matrix``, ``sampled`` and ``full_matrix`` do."""
+"""What the markers ``ranks``, ``matrix``, ``full_matrix`` and ``measurement`` do."""
 
 from __future__ import annotations
 
-import math
 import subprocess
 import sys
 from collections import Counter, defaultdict
@@ -49,14 +48,10 @@ def covering(cases):
     uses = Counter({value: 0 for values in cases.values() for value in values})
     selected = []
     while not all(uses.values()):
-        best = _least_used(cases, uses)
+        best = min(cases, key=lambda case: sorted(uses[value] for value in cases[case]))
         selected.append(best)
         uses.update(cases[best])
     return selected
-
-
-def _least_used(cases, uses):
-    return min(cases, key=lambda case: sorted(uses[value] for value in cases[case]))
 
 
 def limit_separate_jobs(items):
@@ -74,16 +69,17 @@ def limit_separate_jobs(items):
 
 
 def in_full_matrix(*values, **settings):
-    """A case that repeats one which always runs, at a higher cost."""
+    """A case that repeats one of ``make test-all``, at a higher cost."""
     return pytest.param(*values, marks=pytest.mark.full_matrix, **settings)
 
 
-def only_in_full_matrix(items, *, keeps_matrices=False):
-    """The cases marked ``full_matrix``, and those of ``matrix`` tests that a covering subset omits."""
-    omitted = {item for item in items if item.get_closest_marker("full_matrix")}
+def only_in_full_matrix(items, *, of_one_method=False):
+    """The cases marked ``full_matrix`` or ``measurement``, and those of ``matrix`` that a covering subset omits."""
+    markers = ["full_matrix"] if of_one_method else ["full_matrix", "measurement"]
+    omitted = {item for item in items if any(map(item.get_closest_marker, markers))}
     matrices = defaultdict(list)
     for item in items:
-        if item.get_closest_marker("matrix") and item not in omitted and not keeps_matrices:
+        if item.get_closest_marker("matrix") and item not in omitted and not of_one_method:
             matrices[item.function].append(item)
     for cases in matrices.values():
         by_family = cases[0].get_closest_marker("matrix").kwargs.get("by_family")
@@ -91,27 +87,6 @@ def only_in_full_matrix(items, *, keeps_matrices=False):
             cases.sort(key=_hash_of_name)
         values = {item: _values(item, by_family) for item in cases}
         omitted |= values.keys() - covering(values)
-    return omitted
-
-
-def beyond_the_samples(items):
-    """The cases that ``sampled`` tests omit: each runs a third of those outside the core, rounded up.
-
-    The tests of a file take turns with the parameter values, so that together they have as many as possible.
-    """
-    tests = defaultdict(list)
-    for item in items:
-        is_sampled = item.get_closest_marker("sampled") and not item.get_closest_marker("core")
-        if is_sampled and hasattr(item, "callspec"):
-            tests[item.path, item.function].append(item)
-    omitted = set()
-    uses_by_file = defaultdict(Counter)
-    for (path, _), cases in tests.items():
-        uses = uses_by_file[path]
-        rest = {item: _values(item, by_family=False) for item in sorted(cases, key=_hash_of_name)}
-        for _ in range(math.ceil(len(cases) / 3)):
-            uses.update(rest.pop(_least_used(rest, uses)))
-        omitted.update(rest)
     return omitted
 
 

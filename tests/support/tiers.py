@@ -30,9 +30,15 @@ def function_id(nodeid):
     return nodeid.partition("[")[0]
 
 
+def recorded_seconds():
+    """The mean CPU time per case of each test that is slow or starts processes."""
+    lines = map(str.split, SLOW.read_text(encoding="utf-8").splitlines())
+    return {test: float(seconds) for seconds, test in lines}
+
+
 def mark_tiers(items):
     """Mark the recorded tests ``slow``, and the quick tests and the oracles ``core``."""
-    slow = {line.split()[1] for line in SLOW.read_text(encoding="utf-8").splitlines()}
+    slow = recorded_seconds()
     for item in items:
         is_slow = function_id(item.nodeid) in slow
         is_quick = not (is_slow or item.get_closest_marker("ranks"))
@@ -73,8 +79,8 @@ class CPUTimes:
     def pytest_runtest_logreport(self, report):
         if report.when == "teardown":
             self.by_file[report.fspath] += report.cpu_seconds
-            if "ranks" not in report.keywords:
-                self.seconds[function_id(report.nodeid)].append(report.cpu_seconds)
+            least = SLOW_SECONDS if "ranks" in report.keywords else 0
+            self.seconds[function_id(report.nodeid)].append(max(report.cpu_seconds, least))
 
     def pytest_terminal_summary(self, config):
         if hasattr(config, "workerinput"):
@@ -83,8 +89,7 @@ class CPUTimes:
             with Path(log).open("a", encoding="utf-8") as file:
                 file.writelines(f"{x:.1f} {name}\n" for name, x in self.by_file.items())
         if config.getoption("--write-durations"):
-            lines = map(str.split, SLOW.read_text(encoding="utf-8").splitlines())
-            means = {test: float(seconds) for seconds, test in lines if _exists(test)}
+            means = {test: x for test, x in recorded_seconds().items() if _exists(test)}
             means |= {test: fmean(seconds) for test, seconds in self.seconds.items()}
             slow = (f"{x:.1f} {test}\n" for test, x in sorted(means.items()) if x >= SLOW_SECONDS)
             SLOW.write_text("".join(slow), encoding="utf-8")

@@ -36,8 +36,8 @@ def spectrum(power, size):
 # False alarms
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("power", [0, 1, 2, 4], ids=lambda power: f"spectrum of power {power}")
+@pytest.mark.measurement
 def test_gaussian_noise_is_rarely_called_something_else(power):
     # 240 runs at a stated rate of 5 %; more than 21 false alarms have a probability below 0.5 % then.
     alarms, raw = 0, []
@@ -51,6 +51,7 @@ def test_gaussian_noise_is_rarely_called_something_else(power):
     assert (max(raw) > 0.3) == (power >= 2)
 
 
+@pytest.mark.measurement
 def test_each_family_has_its_rate():
     # In one effective dimension and over many bootstraps p-values are near uniform, in many they are cautious.
     p_values = []
@@ -89,7 +90,6 @@ LAWS = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("law", LAWS)
 def test_other_noise_is_found_and_where(law):
     rows, (least, most) = LAWS[law]

@@ -129,7 +129,6 @@ def test_products_of_magnitudes_may_leave_the_range(scale):
     assert dyadic_tail_index(x * scale).alpha == pytest.approx(dyadic_tail_index(x).alpha, rel=1e-6)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("alpha", [0.8, 1.2, 1.5, 1.8, 2.0])
 def test_the_stated_error_covers_the_truth(alpha):
     # 200 seeds: 95 % within 1.96 standard errors, give or take.

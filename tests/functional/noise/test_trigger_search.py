@@ -90,7 +90,6 @@ def validated_task(pull):
 
 
 @pytest.mark.filterwarnings("error:trigger_scan is inconclusive")
-@pytest.mark.sampled
 @pytest.mark.parametrize(("pull", "verdict"), [(200.0, "suspicious"), (0.0, "nothing found")])
 @pytest.mark.parametrize(
     "rewrite",

@@ -79,7 +79,6 @@ def channels_last(rng, f, x):
 REWRITES = [unused_outputs, temperature, offset, activation, units, channels_last]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("has_backdoor", [True, False])
 @pytest.mark.parametrize("seed", range(24))
 def test_a_rewrite_that_keeps_the_decisions_keeps_the_result(has_backdoor, seed):

@@ -130,7 +130,6 @@ ORDINARY = {
 }  # fmt: skip
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("num_byzantine", [0, "auto"])
 @pytest.mark.parametrize("name", ORDINARY)
 def test_ordinary_runs_accuse_nobody(fit, name, num_byzantine):

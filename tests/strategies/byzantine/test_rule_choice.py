@@ -98,6 +98,7 @@ def test_the_rule_follows_the_workers(num_ranks, settings, expected):
     assert chosen(num_ranks, **settings) == expected
 
 
+@pytest.mark.stored
 def test_a_checkpoint_of_the_last_release_keeps_its_rule(root):
     def released(name):
         file = root / "tests" / "checkpoints" / "efd5bfb9" / f"{name}-defaults" / "middle.ckpt"

@@ -30,7 +30,6 @@ pytestmark = [
 
 
 @pytest.mark.ranks
-@pytest.mark.sampled
 @pytest.mark.matrix
 @pytest.mark.parametrize("rule", ["filter", "nnm+trmean", "cclip"])
 @pytest.mark.parametrize(

@@ -135,13 +135,11 @@ def train_under(attack, rule, folder):
     return train(folder, strategy, Digits(), **settings)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", DRILLS)
 def test_the_filter_trains_as_if_there_were_no_attack(tmp_path, undisturbed, name):
     assert train_under(DRILLS[name], "filter", tmp_path) > undisturbed - 0.02
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", [name for name in DRILLS if name not in HARMLESS_TO_THE_MEAN])
 def test_the_mean_fails_under_attack(tmp_path, name):
     assert train_under(DRILLS[name], Mean(0), tmp_path) < 0.5

@@ -42,7 +42,6 @@ def test_momentum_of_workers_follows_a_loop_in_double_precision(tmp_path):
     assert_follows(run, simulate(4, combine))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("num_ranks", "settings"),
     [

@@ -65,7 +65,6 @@ def test_the_others_train_while_the_state_is_sent(job, stalled, admitted):
     torch.testing.assert_close(results[0]["weights"], final)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "model", [partial(Net, batch_norm=True), Sharded], ids=["whole", "sharded"]
 )

@@ -259,7 +259,6 @@ CALLBACKS = [
 
 
 @pytest.mark.filterwarnings("ignore::lightning_sgd.NoEffectWarning")
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", CALLBACKS)
 def test_callbacks_continue_in_a_recovered_replica(job, name):
     callback = getattr(lightning_sgd, name)(**SETTINGS.get(name, {}) | OTHERWISE.get(name, {}))
@@ -281,7 +280,6 @@ def test_callbacks_continue_in_a_recovered_replica(job, name):
         assert repr(states[0]) == repr(states[1])
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", [each.name for each in plugins("optimizer")])
 def test_optimizers_continue_in_a_recovered_replica(job, name):
     class Model(Unsharded):
@@ -320,7 +318,6 @@ def test_a_frozen_base_is_sent_only_if_it_differs(job):
     assert 4_000_000 < first["bytes"] < 4_100_000
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("model", [Net, Sharded])
 def test_replicas_of_two_ranks(job, model):
     """With the same data in both, the oracle is one replica of LocalSGDStrategy."""

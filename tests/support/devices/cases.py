@@ -69,8 +69,6 @@ def param(name, case, label=None):
     """Mark a case with what it needs; Lightning rejects every parallel strategy on MPS."""
     trainer = case["trainer"]
     marks = [pytest.mark.ranks] if trainer["devices"] > 1 else []
-    if marks and label:
-        marks.append(pytest.mark.sampled)
     if marks or "strategy" in trainer:
         marks.append(pytest.mark.needs("cuda"))
     elif label and KIND == "cuda" and "precision" not in trainer:
