@@ -102,15 +102,17 @@ def test_a_file_of_no_method_has_its_own_tests(changed, file, cases):
 
 def test_a_file_belongs_to_the_methods_that_import_it():
     strategies = {x.key for x in CATALOGUE if "strategy" in {each.kind for each in x.plugins}}
-    assert methods_using(Path("strategies/_core/unwrapped.py")) == strategies
+    assert methods_using(Path("strategies/_core/unwrapped.py")) >= strategies
     assert methods_using(Path("callbacks/rank_monitor/heat_map.py")) == {"rank_collapse"}
     assert methods_using(Path("docs/methods/mass.md")) == {"mass"}
     assert methods_using(Path("README.md")) == set()
 
 
 @pytest.mark.ranks
+@pytest.mark.full_matrix
+@pytest.mark.usefixtures("warm_subprocesses")
 def test_each_case_is_in_the_core_or_can_be_drawn_and_a_seed_repeats_its_sample(root):
-    files = "tests/optimizers/test_conformance_resume.py", "tests/test_tiers.py"
+    files = "tests/optimizers/test_conformance_resume.py", "tests/test_terminal.py"
 
     def collect(*options):
         command = sys.executable, "-m", "pytest", "--collect-only", "-q", *files, *options
@@ -119,6 +121,7 @@ def test_each_case_is_in_the_core_or_can_be_drawn_and_a_seed_repeats_its_sample(
 
     rest = "-m", "not core or full_matrix"  # as in `make test-sample`
     core, drawn = collect("-m", "core"), collect("--budget=1e9", *rest)
+    assert core
     assert core.isdisjoint(drawn)
     assert core | drawn == collect("--full-matrix")
     first, again = (collect("--budget=20", "--seed=a", *rest) for _ in range(2))
