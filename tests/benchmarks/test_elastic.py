@@ -102,6 +102,7 @@ def test_a_round_is_told_from_the_local_steps(load):
 @pytest.mark.drill
 @pytest.mark.ranks
 @pytest.mark.full_matrix
+@pytest.mark.measurement
 def test_a_kill_during_an_exchange_is_survived(load, root, tmp_path):
     if reason := load("netlab.network").why_not():
         pytest.skip(reason)

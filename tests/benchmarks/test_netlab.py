@@ -215,6 +215,7 @@ def test_real_links_are_as_slow_as_asked_for_and_nothing_stays_behind():
 
 @pytest.mark.ranks
 @pytest.mark.full_matrix
+@pytest.mark.measurement
 def test_the_final_average_is_not_measured(root, tmp_path):
     sandbox()
     command = [sys.executable, "-m", "benchmarks.netlab", "--strategies", "Local SGD, H = 4"]

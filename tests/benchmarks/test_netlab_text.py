@@ -71,6 +71,7 @@ def test_the_published_tables_follow_from_the_measurements(report, root):
 
 @pytest.mark.ranks
 @pytest.mark.full_matrix
+@pytest.mark.measurement
 @pytest.mark.timeout(600)  # downloads distilgpt2
 @pytest.mark.usefixtures("report")
 def test_every_hook_is_active_on_a_cpu(root, tmp_path):

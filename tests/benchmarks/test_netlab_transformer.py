@@ -68,6 +68,7 @@ def test_saved_rows_make_the_table_unless_the_settings_differ(load, tmp_path):
 
 @pytest.mark.ranks
 @pytest.mark.full_matrix
+@pytest.mark.measurement
 def test_the_interfaces_carry_what_each_contender_should_send(load, root, tmp_path):
     if reason := load("network").why_not():
         pytest.skip(reason)
@@ -76,10 +77,14 @@ def test_the_interfaces_carry_what_each_contender_should_send(load, root, tmp_pa
     saved = json.loads((tmp_path / "netlab_transformer.json").read_text())
     workload = load("transformer.workload")
     settings = workload.Settings(**saved["settings"])
-    size = sum(param.nbytes for param in workload.Transformer(settings).parameters())
+    params = list(workload.Transformer(settings).parameters())
+    size = sum(param.nbytes for param in params)
+    # Every 16 steps, our strategies also exchange the row and column sums of Adam's second moments.
+    moments = settings.period / 16 * sum(4 * sum(param.shape) for param in params) / size
     # In models per round. A ring over four ranks leaves each host once, with 2 × 3/4 of the bytes.
     sent = {k: row["payload_per_step"] * settings.period / size for k, row in saved["rows"].items()}
-    expected = {"compute": 0, "host": 0, "local": 1, "local_int4": 0.13, "overlap_int4": 0.13}
+    expected = {"compute": 0, "host": 0, "local": 1 + moments}
+    expected |= {"local_int4": 0.13 + moments, "overlap_int4": 0.13 + moments}
     expected |= {"hierarchical": 1.5, "ddp": 1.5 * settings.period}
     assert {name: sent[name] for name in expected} == pytest.approx(expected, rel=0.15, abs=0.02)
     assert sent["powersgd"] < sent["ddp"] / 5

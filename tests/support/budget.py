@@ -28,9 +28,10 @@ def within_budget(items, seconds, seed, changed_files):
     draw = {item: Random(f"{seed} {item.nodeid}").random() for item in items}
     shuffled = sorted(items, key=draw.get)
 
-    core = {item for item in items if _has(item, "core") and not _has(item, "full_matrix")}
+    ordinary = [item for item in shuffled if not _has(item, "full_matrix")]
+    core = {item for item in ordinary if _has(item, "core")}
     stored = {item for item in items if _has(item, "stored")}
-    drill_of_file = {item.path: item for item in shuffled if _has(item, "drill")}
+    drill_of_file = {item.path: item for item in ordinary if _has(item, "drill")}
     chosen = {*core, *stored, *drill_of_file.values()}
     # `fsum` does not depend on the order of a set, and all workers of pytest-xdist must choose alike.
     required = fsum(map(cost.get, chosen))
