@@ -17,7 +17,7 @@ pytestmark = [
 
 STEPS = (
     *(".venv/.dev", "build"),
-    *("lint", "try-wheel", "docs", "examples", "test", "test-sample"),
+    *("lint", "try-wheel", "docs", "test", "test-sample"),
 )
 
 
@@ -77,7 +77,7 @@ def test_a_failed_build_ends_the_run(root, tmp_path):
         ("test", "FAILED tests/a.py::test_a[b c] - assert 0\\nERROR tests/b.py::test_b"),
         ("lint", "a.py:1:8: F401 unused"),
         ("docs", "a.md:3: WARNING: unknown document"),
-        ("examples", "FAILED   1.0 s  mass.yaml\\nKeyError: 3"),
+        ("try-wheel", "FAILED: lightning-sgd doctor\\nKeyError: 3"),
     ],
 )
 def test_a_failure_is_named_and_the_other_steps_run(root, tmp_path, name, output):

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import runpy
+import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 import torch
@@ -14,6 +16,7 @@ from lightning_sgd.catalogue import CATALOGUE
 from lightning_sgd.cli import main
 
 METHODS = pytest.mark.parametrize("method", CATALOGUE, ids=lambda method: method.key)
+RUN_ALL = Path(__file__).parents[1] / "examples" / "run_all.py"
 
 
 @pytest.fixture
@@ -96,6 +99,14 @@ def test_class_paths_of_the_example_are_public(method, root):
     for plugin in method.plugins[:1]:
         assert f"class_path: {plugin.class_path}" in text
     assert hasattr(lightning_sgd, method.plugins[0].name)
+
+
+@pytest.mark.ranks
+@pytest.mark.full_matrix
+@pytest.mark.usefixtures("warm_subprocesses")
+@pytest.mark.parametrize("name", runpy.run_path(str(RUN_ALL))["commands"](quick=True))
+def test_a_case_of_make_examples_passes(name):
+    assert subprocess.run([sys.executable, RUN_ALL, "--quick", name]).returncode == 0
 
 
 def test_make_elastic_compares_the_bits_of_every_replica(root, tmp_path):

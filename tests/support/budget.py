@@ -80,7 +80,7 @@ def _groups(items, changed_files):
         elif methods := methods_using(file):
             yield [item for item in items if methods & methods_of(item)]
         else:  # such as the command line, whose tests are in a folder of the same name
-            yield [item for item in items if item.path.parent.name in file.parts]
+            yield [x for x in items if x.path.parent.name in file.parts or file.name in x.nodeid]
 
 
 @cache

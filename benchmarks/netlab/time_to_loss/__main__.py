@@ -62,7 +62,7 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("Ended by SIGTERM."))
     args.output.mkdir(parents=True, exist_ok=True)
     links, num_steps = {}, 4 * args.rounds
-    conditions = f"One run of {num_steps} timed steps per cell, over gloo. {machine()}"
+    conditions = f"One run of {num_steps} timed steps per cell, over gloo.\n{machine()}"
     for name in args.links:
         print(f"{name} ...", flush=True)
         links[name] = measure(*LINKS[name], num_steps, args.time_limit)
