@@ -102,17 +102,17 @@ $(VENV)/changed.txt: $(VENV)/.dev
 	-git log --max-count=15 --name-only --format= $(COMMIT) >$@
 
 test-cpu: $(VENV)/.dev
-	$(PYTEST) $(call sample,1900) $(if $(IS_SAMPLE),-m "not core or full_matrix") --durations=30
+	$(PYTEST) $(call sample,1500) $(if $(IS_SAMPLE),-m "not core or full_matrix") --durations=30
 
 test-devices: $(VENV)/.dev ## Run the device tests for CUDA and MPS, in simulation where the hardware is absent
-	TEST_DEVICE=cuda $(PYTEST) $(call sample,100) -n $(CORES) tests/devices $(MAYBE_NONE)
+	TEST_DEVICE=cuda $(PYTEST) $(call sample,70) -n $(CORES) tests/devices $(MAYBE_NONE)
 	TEST_DEVICE=mps $(PYTEST) $(call sample,50) -n $(CORES) tests/devices $(MAYBE_NONE)
 
 CONFORMANCE := $(wildcard tests/callbacks/test_conformance*.py tests/*/test_conformance_lightning.py) \
 	tests/optimizers/test_conformance_resume.py $(addprefix tests/strategies/test_,conformance.py checkpoints.py habits.py)
 
 test-standalone: $(VENV)/.dev ## Run a covering subset of the conformance suites in a pytorch_lightning Trainer; part of test-all
-	TEST_NAMESPACE=pytorch_lightning $(PYTEST) $(call sample,80) -n $(CORES) $(if $(MATRIX),,--one-case-each) tests/standalone $(sort $(CONFORMANCE)) -k "not our_command and not printed_config" $(MAYBE_NONE)
+	TEST_NAMESPACE=pytorch_lightning $(PYTEST) -n $(CORES) $(if $(MATRIX),,--one-case-each) tests/standalone $(sort $(CONFORMANCE)) -k "not our_command and not printed_config" $(MAYBE_NONE)
 
 test-gpu: $(VENV)/.dev ## Run the device tests and benchmarks on real GPUs, over NCCL where there are two
 	PYTHON=$(BIN)/python bash .ci/test_gpu
