@@ -102,11 +102,11 @@ $(VENV)/changed.txt: $(VENV)/.dev
 	-git log --max-count=15 --name-only --format= $(COMMIT) >$@
 
 test-cpu: $(VENV)/.dev
-	$(PYTEST) $(call sample,1500) $(if $(IS_SAMPLE),-m "not core or full_matrix") --durations=30
+	$(PYTEST) $(call sample,1400) $(if $(IS_SAMPLE),-m "not core or full_matrix") --durations=30
 
 test-devices: $(VENV)/.dev ## Run the device tests for CUDA and MPS, in simulation where the hardware is absent
-	TEST_DEVICE=cuda $(PYTEST) $(call sample,70) -n $(CORES) tests/devices $(MAYBE_NONE)
-	TEST_DEVICE=mps $(PYTEST) $(call sample,50) -n $(CORES) tests/devices $(MAYBE_NONE)
+	TEST_DEVICE=cuda $(PYTEST) $(call sample,50) -n $(CORES) tests/devices $(MAYBE_NONE)
+	TEST_DEVICE=mps $(PYTEST) $(call sample,30) -n $(CORES) tests/devices $(MAYBE_NONE)
 
 CONFORMANCE := $(wildcard tests/callbacks/test_conformance*.py tests/*/test_conformance_lightning.py) \
 	tests/optimizers/test_conformance_resume.py $(addprefix tests/strategies/test_,conformance.py checkpoints.py habits.py)

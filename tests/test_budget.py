@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from support import tiers
+from support import budget, tiers
 from support.budget import methods_using, within_budget
 
 from lightning_sgd.catalogue import CATALOGUE
@@ -35,6 +35,7 @@ def cases(monkeypatch):
     """A function that makes the cases of one test, and records their duration."""
     recorded = {}
     monkeypatch.setattr(tiers, "recorded_seconds", lambda: recorded)
+    monkeypatch.setattr(budget, "_text", lambda x: x.read_text("utf-8") if x.exists() else "")
     monkeypatch.setattr(tiers, "methods_of", lambda case: {case.path.stem})
 
     def make(file, count, *markers, seconds=1.0):
@@ -75,6 +76,12 @@ def test_every_case_but_a_measurement_runs_although_the_changes_could_fill_each_
         assert len(chosen & changed) >= 30
         runs.update(chosen)
     assert runs.keys() == changed | cheap | costly
+
+
+def test_the_cases_of_a_file_that_shares_a_run_are_drawn_together(cases):
+    sharing, others = cases("strategies/test_step", 10), cases("a", 200)
+    samples = [within_budget([*sharing, *others], 100, seed, []) for seed in range(10)]
+    assert {len(chosen & sharing) for chosen in samples} == {0, 10}
 
 
 def test_a_broad_change_does_not_displace_a_narrow_one(cases):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from functools import cache
 from math import fsum, inf
 from pathlib import Path
@@ -25,7 +26,7 @@ def within_budget(items, seconds, seed, changed_files):
     """Return the required cases, then those that the changes concern, then a sample of the others."""
     recorded = tiers.recorded_seconds()
     cost = {item: _cost(item, recorded) for item in items}
-    draw = {item: Random(f"{seed} {item.nodeid}").random() for item in items}
+    draw = {item: _draw(item, seed) for item in items}
     shuffled = sorted(items, key=draw.get)
 
     ordinary = [item for item in shuffled if not _has(item, "full_matrix")]
@@ -59,6 +60,14 @@ def within_budget(items, seconds, seed, changed_files):
     return chosen
 
 
+def _draw(item, seed):
+    """A random number, which is nearly the same for cases that may share a run: each alone would pay for all of it."""
+    own = Random(f"{seed} {item.nodeid}").random()
+    if not _shares_results(item.path):
+        return own
+    return Random(f"{seed} {item.nodeid.partition('::')[0]}").random() + 1e-9 * own
+
+
 def _has(item, marker):
     return item.get_closest_marker(marker) is not None
 
@@ -86,6 +95,11 @@ def _groups(items, changed_files):
 @cache
 def _text(path):
     return path.read_text(encoding="utf-8")
+
+
+@cache
+def _shares_results(path):
+    return bool(re.search(r'scope="(module|class)"|\bonce\(', _text(path)))
 
 
 def methods_using(file):
