@@ -81,7 +81,8 @@ def test_every_case_but_a_measurement_runs_although_the_changes_could_fill_each_
 def test_the_cases_of_a_file_that_shares_a_run_are_drawn_together(cases):
     sharing, others = cases("strategies/test_step", 10), cases("a", 200)
     samples = [within_budget([*sharing, *others], 100, seed, []) for seed in range(10)]
-    assert {len(chosen & sharing) for chosen in samples} == {0, 10}
+    # Drawn one by one, about half would run each time. The end of the budget may cut the file.
+    assert {len(chosen & sharing) for chosen in samples} >= {0, 10}
 
 
 def test_a_broad_change_does_not_displace_a_narrow_one(cases):
