@@ -53,6 +53,13 @@ def test_a_matrix_by_family_has_one_method_of_each_kind():
     assert kinds == ["callback", "lr_scheduler", "model", "optimizer", "strategy"]
 
 
+def test_a_measurement_is_omitted_unless_a_method_is_tested():
+    measurement = Mock(get_closest_marker={"measurement": True}.get)
+    items = [measurement, Mock(get_closest_marker={}.get)]
+    assert only_in_full_matrix(items) == {measurement}
+    assert not only_in_full_matrix(items, of_one_method=True)
+
+
 @pytest.mark.parametrize(
     ("module", "ci", "outcome", "text"),
     [

@@ -49,7 +49,7 @@ FACTORS = {
     "saving": ["async", "sync"],
     "target": ["group", "rank"],
 }
-IN_CI = [
+COVERING = [
     ("LocalSGDStrategy", "two", "round", "torchrun", "async", "group"),
     ("OverlapLocalSGDStrategy", "persistent", "validation", "popen", "async", "group"),
     ("ShardedStepStrategy", "none", "step", "popen", "sync", "rank"),
@@ -62,8 +62,8 @@ def all_pairs():
         return set(combinations(enumerate(case), 2))
 
     candidates = {case: pairs(case) for case in product(*FACTORS.values())}
-    missing = set().union(*candidates.values()).difference(*map(pairs, IN_CI))
-    yield from IN_CI
+    missing = set().union(*candidates.values()).difference(*map(pairs, COVERING))
+    yield from COVERING
     while missing:
         best = max(candidates, key=lambda case: len(candidates[case] & missing))
         missing -= candidates[best]

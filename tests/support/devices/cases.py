@@ -72,7 +72,7 @@ def param(name, case, label=None):
     if marks or "strategy" in trainer:
         marks.append(pytest.mark.needs("cuda"))
     elif label and KIND == "cuda" and "precision" not in trainer:
-        marks.append(pytest.mark.full_matrix)  # this variant always runs with the rules of MPS
+        marks.append(pytest.mark.full_matrix)  # this variant also runs with the rules of MPS
     return pytest.param(name, case, marks=marks, id=label or name)
 
 
