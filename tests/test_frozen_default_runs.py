@@ -1,4 +1,4 @@
-"""Runs that ``lightning-sgd fit`` of 0.7.0 made at a plug-in's defaults keep their meaning when the defaults change.
+"""Runs that ``lightning-sgd fit`` of a release made at a plug-in's defaults keep their meaning when the defaults change.
 
 Each folder has the config that the command saved. ``middle.ckpt`` lies inside an epoch and a round, and ``end.ckpt`` is
 the end of the uninterrupted run. Local SGD's folder also has the log and the findings.
@@ -31,7 +31,10 @@ STRATEGIES = {
     "byzantine": "ByzantineStrategy",
 }
 CALLBACKS = {"tail_averaging": "TailAveraging", "priority_sampling": "PrioritySampling"}
-NAMES = [*STRATEGIES, *CALLBACKS, "signprox"]
+RUNS = {
+    "efd5bfb9": [*STRATEGIES, *CALLBACKS, "signprox"],
+    "342d4a18": list(STRATEGIES),
+}
 
 
 def written_by_hand(name):
@@ -105,9 +108,9 @@ def plain_config(name, tmp_path):
 
 
 @pytest.fixture
-def stored(name, plain_config, root, request, tmp_path, tmp_path_factory):
+def stored(release, name, plain_config, root, request, tmp_path, tmp_path_factory):
     """A copy of the folder of a run; ``--write-checkpoints`` writes it if it is missing."""
-    kept = root / "tests" / "checkpoints" / "efd5bfb9" / f"{name}-defaults"
+    kept = root / "tests" / "checkpoints" / release / f"{name}-defaults"
     if request.config.getoption("--write-checkpoints") and not kept.exists():
         written = tmp_path / "written"
         run(name, {written: ["--config", plain_config]}, tmp_path_factory.mktemp("ranks"))
@@ -121,18 +124,25 @@ def stored(name, plain_config, root, request, tmp_path, tmp_path_factory):
 
 
 def trained_state(file):
-    """Return the state of a checkpoint without hashes of the weights, which depend on rounding."""
+    """Return the state of a checkpoint without the run's ID, and without hashes, which depend on rounding."""
     state = content(file)
+    state.pop("lightning_sgd_run_id", None)
     strategy = state.get("lightning_sgd", {})
     strategy.pop("digests", None)
     for rank in strategy.get("ranks", []):
+        rank.pop("lightning_sgd_run_id", None)
         rank["lightning_sgd"].pop("reloads", None)
     return state
 
 
 @pytest.mark.skipif(IS_OLDER, reason="the saved configs have options of Lightning 2.6")
 @pytest.mark.parametrize(
-    "name", [pytest.param(x, marks=[pytest.mark.ranks] if x in STRATEGIES else []) for x in NAMES]
+    ("release", "name"),
+    [
+        pytest.param(release, name, marks=[pytest.mark.ranks] if name in STRATEGIES else [])
+        for release, names in RUNS.items()
+        for name in names
+    ],
 )
 def test_a_run_ends_as_it_did_in_the_release(name, stored, plain_config, tmp_path):
     saved_config = ["--config", stored / "config.yaml"]
@@ -153,10 +163,10 @@ def test_a_run_ends_as_it_did_in_the_release(name, stored, plain_config, tmp_pat
         assert_nearly_equal(content(stored / "middle.ckpt")["state_dict"], expected["state_dict"])
 
 
-@pytest.mark.parametrize("name", ["local_sgd"])
-def test_the_report_has_the_findings_of_a_stored_run(name, stored):
+@pytest.mark.parametrize(("release", "name"), [(release, "local_sgd") for release in RUNS])
+def test_the_report_has_the_findings_of_a_stored_run(release, stored):
     main(["report", str(stored)])
     page = (stored / "report.html").read_text(encoding="utf-8")
     assert "train/loss" in page
     assert "35 steps at" in page
-    assert "shortens the steps of Adam" in page
+    assert ("shortens the steps of Adam" in page) == (release == "efd5bfb9")

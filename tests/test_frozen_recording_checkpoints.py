@@ -1,4 +1,4 @@
-"""Checkpoints of 0.2.0 to 0.7.0 keep resuming, with the state that each of these releases added.
+"""Checkpoints of 0.2.0 to 0.8.0 keep resuming, with the state that each of these releases added.
 
 ``middle.ckpt`` lies inside an epoch, a round and a measurement interval; ``end.ckpt`` is that release's uninterrupted
 run at its end.
@@ -14,22 +14,24 @@ from unittest.mock import patch
 
 import pytest
 import torch
-from lightning.pytorch import Callback, seed_everything
+from lightning.pytorch import Callback, LightningDataModule, seed_everything
 from lightning.pytorch.strategies import DDPStrategy
 from support.callback_training import end_children, stopped_clock, using_clock
 from support.frozen_checkpoints import (
     Samples,
     SaveLoaded,
+    Scheduled,
     as_earlier,
     assert_nearly_equal,
     content,
     round_as_in_0_5_0,
     with_last_iterate,
 )
-from support.strategy_training import FORK, sgd
+from support.strategy_training import FORK, samples, sgd
 from support.training import NormalizedRegression, Regression, batches, trainer
 from support.watching import assert_equal
 from torch.nn.utils import parameters_to_vector
+from torch.utils.data import DataLoader
 
 from lightning_sgd import (
     ByzantineMonitor,
@@ -39,9 +41,12 @@ from lightning_sgd import (
     HardSampleMonitor,
     LocalSGDStrategy,
     OverlapLocalSGDStrategy,
+    RandomStates,
     RankMonitor,
+    SkipBadSteps,
     TailAveraging,
     TailIndexMonitor,
+    WarmupCosineLR,
 )
 
 pytestmark = [pytest.mark.core, pytest.mark.filterwarnings("ignore::UserWarning")]
@@ -85,6 +90,34 @@ class WithFaultyRank(Regression):
         loss = super().training_step(batch, batch_idx)
         is_faulty = self.global_rank == 1 and self.global_step in (9, 15, 28)
         return loss * torch.nan if is_faulty else loss
+
+
+class WithBadSteps(Regression):
+    """Has a spike before ``middle.ckpt``, and a loss that is not finite before and after it."""
+
+    def training_step(self, batch, batch_idx):
+        factor = {9: torch.nan, 19: 1000.0, 28: torch.nan}.get(self.global_step, 1.0)
+        return factor * super().training_step(batch, batch_idx)
+
+
+class WithOwnTargets(Regression):
+    """Each rank shifts its targets another way, as if it held other data."""
+
+    def training_step(self, batch, batch_idx):
+        x, y = batch
+        shift = x @ torch.tensor([[1.0], [-1.0], [2.0], [-2.0]]) + 1
+        return super().training_step((x, y + (-3) ** self.global_rank * shift), batch_idx)
+
+
+class Shuffled(LightningDataModule):
+    """An ordinary loader, which does not save its position."""
+
+    def __init__(self, num_ranks):
+        super().__init__()
+        self.batch_size = 8 // num_ranks
+
+    def train_dataloader(self):
+        return DataLoader(samples(), self.batch_size, shuffle=True)
 
 
 class WithZeroGradients(Regression):
@@ -148,6 +181,8 @@ class Case:
     optimizer: object = sgd
     release: str = "d914324b"
     holds: tuple = ()
+    data: type = Samples
+    lead: int = 0  # further steps before ``middle.ckpt``
 
 
 CASES = {
@@ -259,7 +294,41 @@ OF_0_7_0 = {
     ),
 }
 CASES |= {name: replace(case, release="efd5bfb9") for name, case in OF_0_7_0.items()}
-WITH_BLOCKS_PER_TENSOR = OF_0_6_0 | OF_0_7_0
+OVERLAP = partial(OverlapLocalSGDStrategy, period=4)
+OF_0_8_0 = {
+    "local_sgd-moments": Case(
+        strategy=LOCAL, optimizer=ADAM, holds=("second_moments", 0, "started_at")
+    ),
+    "overlap_local_sgd-int2-moments": Case(
+        strategy=partial(OVERLAP, period=5, compression="int2"),
+        optimizer=ADAM,
+        holds=("second_moments", 0, "steps"),
+    ),
+    "local_sgd-skew": Case(
+        strategy=partial(LOCAL, period=2),
+        module=WithOwnTargets,
+        optimizer=ADAM,
+        holds=("drift_correction", 0, "slices"),
+        lead=259,
+    ),
+    "overlap_local_sgd-skew": Case(
+        strategy=partial(OVERLAP, period=2),
+        module=WithOwnTargets,
+        optimizer=ADAM,
+        holds=("drift_correction", 0, "slices"),
+        lead=259,
+    ),
+    "skip_bad_steps-skips": Case(SkipBadSteps, module=WithBadSteps, holds=("skips", 0, "count")),
+    "warmup_cosine": Case(
+        module=partial(
+            Scheduled, schedule=partial(WarmupCosineLR, warmup_steps=5, total_steps=STEPS)
+        )
+    ),
+    "position-shuffled": Case(RandomStates, data=Shuffled),
+    "position-local_sgd": Case(strategy=LOCAL, data=Shuffled),
+}
+CASES |= {name: replace(case, release="342d4a18") for name, case in OF_0_8_0.items()}
+WITH_BLOCKS_PER_TENSOR = OF_0_6_0 | OF_0_7_0 | OF_0_8_0
 each_case = pytest.mark.parametrize(
     "name",
     [pytest.param(x, marks=[pytest.mark.ranks] if CASES[x].strategy else []) for x in CASES],
@@ -271,7 +340,8 @@ class Save(Callback):
         self.folder, self.due = folder, {SAVED_AT: "middle.ckpt", STEPS: "end.ckpt"}
 
     def on_train_batch_end(self, trainer, *_):
-        if name := self.due.pop(trainer.global_step, None):  # once: later batches may accumulate
+        step = trainer.global_step + STEPS - trainer.max_steps
+        if name := self.due.pop(step, None):  # once: later batches may accumulate
             trainer.save_checkpoint(self.folder / name)
 
 
@@ -287,9 +357,9 @@ def train(case, folder, resume=None, saver=Save):
                 strategy=case.strategy(**FORK) if case.strategy else "auto",
                 callbacks=[*([case.callback()] if case.callback else []), saver(folder)],
                 max_epochs=-1,
-                max_steps=STEPS,
+                max_steps=STEPS + case.lead,
                 **case.settings,
-            ).fit(case.module(case.optimizer), datamodule=Samples(num_ranks), ckpt_path=resume)
+            ).fit(case.module(case.optimizer), datamodule=case.data(num_ranks), ckpt_path=resume)
         finally:
             end_children()
 
@@ -328,6 +398,9 @@ def test_a_checkpoint_loads_whole(name, stored, tmp_path):
         if state["recorder"].get("source") == "examples":
             state["recorder"] |= {"source": None, "moments": None, "num_pending": 0}
     train(case, tmp_path, stored / "middle.ckpt", SaveLoaded)
+    if case.callback is RandomStates:  # its generators are restored only at the first batch
+        (rank,) = plugin_state(case, expected)["ranks"]
+        del rank["torch"]
     for rank in expected.get(KEY, {}).get("ranks", []):
         del rank[KEY]["random"]  # applied only at the first batch
         if name in WITH_BLOCKS_PER_TENSOR:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 from lightning.pytorch import Callback
-from support.pickled_plugins import MODULES, ONLY_IN_MAIN_PROCESS, build, cases, fit
+from support.pickled_plugins import ONLY_IN_MAIN_PROCESS, build, cases, fit
 
 from lightning_sgd import RankMonitor, TableDataModule
 
@@ -109,7 +109,8 @@ def test_a_plugin_that_a_release_has_pickled_works(case, tmp_path, is_full_matri
 
 
 @pytest.mark.parametrize(
-    ("release", "num_cases"), [("58f51b58", 37), ("e640632b", 37), ("efd5bfb9", 41)]
+    ("release", "num_cases"),
+    [("58f51b58", 37), ("e640632b", 37), ("efd5bfb9", 41), ("342d4a18", 44)],
 )
 def test_no_stored_pickle_is_left_out(release, num_cases):
     with zipfile.ZipFile(
@@ -121,8 +122,9 @@ def test_no_stored_pickle_is_left_out(release, num_cases):
 
 
 def test_the_pickles_of_0_7_0_keep_what_their_runs_have_found():
+    found = "RankMonitor.collapsed", "TailIndexMonitor.zeros", "HardSampleMonitor.regression"
     with zipfile.ZipFile(Path(__file__).parent / "checkpoints/efd5bfb9/plugins.zip") as archive:
-        rank, tail, samples = (pickle.loads(archive.read(f"{case}/used")) for case in MODULES)
+        rank, tail, samples = (pickle.loads(archive.read(f"{case}/used")) for case in found)
     assert "feature_collapse" in {finding.code for finding in rank.findings}
     assert rank.state_dict()["features"]["collapse"]["verdict"]["first_collapse"]
     norms = tail.state_dict()["recorder"]

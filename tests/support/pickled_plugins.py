@@ -33,6 +33,8 @@ VARIANTS = {
     "RankMonitor.collapsed": {"min_side": 4, "every_n_steps": 4},
     "TailIndexMonitor.zeros": {"every_n_steps": 4},
     "HardSampleMonitor.regression": {},
+    "SkipBadSteps.skipped": {},
+    "LocalSGDStrategy.adam": {},
 }
 """Settings that give a plug-in other parts than those of ``STORED_SETTINGS`` do."""
 
@@ -83,10 +85,23 @@ class Regressor(Classifier):
         return nn.functional.mse_loss(self(batch[0]), batch[0][:, :4])
 
 
+class WithBadSteps(Classifier):
+    def training_step(self, batch, batch_idx):
+        factor = {9: torch.nan, 19: 100.0}.get(self.global_step, 1.0)
+        return factor * super().training_step(batch, batch_idx)
+
+
+class WithAdam(Classifier):
+    def configure_optimizers(self):
+        return torch.optim.Adam(self.parameters(), 0.01)
+
+
 MODULES = {
     "RankMonitor.collapsed": Collapsed,
     "TailIndexMonitor.zeros": WithZeroGradients,
     "HardSampleMonitor.regression": Regressor,
+    "SkipBadSteps.skipped": WithBadSteps,
+    "LocalSGDStrategy.adam": WithAdam,
 }
 """The cases that need another module than :class:`Classifier`."""
 
