@@ -24,7 +24,6 @@ from torch.optim import SGD, Adam, AdamW
 
 from lightning_sgd._lightning.namespaces import is_overridden
 from lightning_sgd._run.finding import Finding, diverged, sentences
-from lightning_sgd._run.protocols import skips_bad_steps
 from lightning_sgd.callbacks._monitoring.recorders.optimizer_reader import (
     ShortBatch,
     hooks_get_votes,
@@ -43,14 +42,12 @@ class Clipping(NamedTuple):
     Attributes:
         threshold: On the norm, if the Trainer has one.
         kinds: The classes of the optimizers; empty if the module may apply the threshold in its own way.
-        is_skipping: Whether severe spikes are skipped.
     """
 
     threshold: float | None = None
     kinds: tuple[type, ...] = ()
     is_possible: bool = True
     is_automatic: bool = True
-    is_skipping: bool = False
 
     @classmethod
     def of(cls, trainer: Trainer) -> Clipping:
@@ -61,9 +58,7 @@ class Clipping(NamedTuple):
         kinds = () if is_own else tuple(map(type, trainer.optimizers))
         threshold = trainer.gradient_clip_val if by_norm else None
         is_possible = not hooks_get_votes(trainer)
-        return cls(
-            threshold, kinds, is_possible, module.automatic_optimization, skips_bad_steps(trainer)
-        )
+        return cls(threshold, kinds, is_possible, module.automatic_optimization)
 
     def judge(
         self, norms: NormHistory, short_batches: Mapping[int, ShortBatch], index: int, of: str
@@ -165,13 +160,13 @@ class Clipping(NamedTuple):
         )
         if not self.is_possible:
             return finding
-        if self._is_enough(value) or self.is_skipping or not _has_severe_spike(norms):
+        if self._is_enough(value) or not _has_severe_spike(norms):
             return replace(finding, action=self._suggest(value, of))
         cost = f" ({fraction:.0%} of steps exceed it)" if fraction > NOTICEABLE else ""
         return replace(
             finding,
             severity="warning",
-            action=f"Set {self._setting(value)}{cost}, or add `SkipBadSteps`.",
+            action=f"Set {self._setting(value)}{cost}.",
             details=f"A threshold of {value:g} clips about {fraction:.0%} of the other steps.",
         )
 

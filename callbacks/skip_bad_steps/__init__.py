@@ -1,4 +1,4 @@
-"""Skip optimizer steps whose gradient is not finite, or is a severe spike."""
+"""Skip optimizer steps whose gradient is not finite."""
 
 from lightning_sgd.callbacks.skip_bad_steps.skip_bad_steps import SkipBadSteps
 

@@ -16,7 +16,7 @@ from lightning_sgd._run.run import Run
 from lightning_sgd._tensors.process_groups import default_group, store_of
 from lightning_sgd.callbacks.skip_bad_steps.judge import Judge
 from lightning_sgd.callbacks.skip_bad_steps.kept import KeptBatches, KeptBuffers
-from lightning_sgd.callbacks.skip_bad_steps.skips import BadStep, SkipLog
+from lightning_sgd.callbacks.skip_bad_steps.skips import BadStep, Cause, StepLog
 from lightning_sgd.callbacks.skip_bad_steps.updates import (
     parameters_of,
     reject_direct_step,
@@ -25,14 +25,14 @@ from lightning_sgd.callbacks.skip_bad_steps.updates import (
 from lightning_sgd.functional.noise.bad_steps import StepHistory
 
 MAX_SAVED = 5
-"""Bad steps of a replica whose batches are saved."""
+"""Skipped steps of a replica whose batches are saved; so are those of as many spikes."""
 
 
 class StepGuard:
-    """Judges each step once, and records the bad ones.
+    """Judges each step once, and records the bad ones and the spikes.
 
     Args:
-        histories: By the index of the optimizer. They are updated in place, like ``log``.
+        histories: By the index of the optimizer. They are updated in place, like ``log`` and ``spikes``.
         folder: For the batches of bad steps.
 
     Attributes:
@@ -40,15 +40,22 @@ class StepGuard:
     """
 
     def __init__(
-        self, trainer: Trainer, histories: dict[int, StepHistory], log: SkipLog, folder: str
+        self,
+        trainer: Trainer,
+        histories: dict[int, StepHistory],
+        log: StepLog,
+        spikes: StepLog,
+        max_norm: float | None,
+        folder: str,
     ) -> None:
         self.folder = folder
-        self.judge = Judge(trainer)
+        self.judge = Judge(trainer, max_norm)
         self.last_skip: BadStep | None = None
         self._trainer = trainer
         self._run = Run.of(trainer)
         self._histories = histories
         self._log = log
+        self._spikes = spikes
         self._buffers = KeptBuffers(trainer.lightning_module)
         self._batches: KeptBatches | None = None
         self._began_at: int | None = None
@@ -116,22 +123,24 @@ class StepGuard:
         if self._is_bad is None and self._listed is not None:
             history = self._histories.setdefault(self._index_of(optimizer), StepHistory())
             bad_step = self.judge.judge(optimizer, self._listed, history)
-            self._is_bad = bad_step is not None
+            self._is_bad = bad_step is not None and bad_step.cause is not Cause.SPIKE
             if bad_step is not None:
-                self._skip(bad_step, self.judge.group_of(optimizer).ranks[0])
+                self._record(bad_step, self.judge.group_of(optimizer).ranks[0])
         return bool(self._is_bad)
 
     def _index_of(self, optimizer: Optimizer) -> int:
         found = (i for i, each in enumerate(self._trainer.optimizers) if each is optimizer)
         return next(found, 0)
 
-    def _skip(self, bad_step: BadStep, first_rank: int) -> None:
-        self.last_skip = bad_step
-        self._buffers.restore()  # now, since a round may average them before the batch ends
-        count = self._log.add(bad_step, first_rank)
+    def _record(self, bad_step: BadStep, first_rank: int) -> None:
+        log = self._log if self._is_bad else self._spikes
+        count = log.add(bad_step, first_rank)
         rank = self._trainer.global_rank
-        if rank == first_rank:
-            self._post()
+        if self._is_bad:
+            self.last_skip = bad_step
+            self._buffers.restore()  # now, since a round may average them before the batch ends
+            if rank == first_rank:
+                self._post()
         if (
             count <= MAX_SAVED
             and rank in bad_step.ranks

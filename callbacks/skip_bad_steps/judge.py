@@ -31,8 +31,9 @@ class Judge:
         losses: Those of the backward passes since the last batch with a step.
     """
 
-    def __init__(self, trainer: Trainer) -> None:
+    def __init__(self, trainer: Trainer, max_norm: float | None) -> None:
         self._trainer = trainer
+        self._max_norm = max_norm
         self._strategy = trainer.strategy if isinstance(trainer.strategy, SkipsSteps) else None
         self._all_ranks = StepGroup(range(trainer.world_size), partial(_mean, trainer.world_size))
         self._unclipped: dict[Optimizer, Tensor] = {}
@@ -53,7 +54,7 @@ class Judge:
     def judge(
         self, optimizer: Optimizer, listed: list[Tensor], history: StepHistory
     ) -> BadStep | None:
-        """Return what is wrong with the present step, if anything; a collective of its group.
+        """Describe the present step if it is bad or a spike; a collective of its group.
 
         ``listed`` are the optimizer's parameters before the step, in whose place a strategy may have put slices.
         """
@@ -66,9 +67,13 @@ class Judge:
         norm = math.sqrt(group.average(square[None])[0])
         if not math.isfinite(norm) and self._is_overflow(group):
             return None
-        if (ratio := history.judge(norm)) is None:
-            return None
-        return self._explain(params, listed, group, ratio)
+        explain = partial(self._explain, params, listed, group)
+        if not history.judge(norm, self._max_norm):
+            ratio = history.find_spike(norm)
+            return None if ratio is None else explain(Cause.SPIKE, ratio)
+        if self._max_norm and math.isfinite(norm):
+            return explain(Cause.MAX_NORM, norm / self._max_norm)
+        return explain(Cause.GRADIENT, None)
 
     def _square(self, params: list[Tensor], num_ranks: int) -> Tensor:
         """Return the number whose mean over the ranks is the squared norm of the unscaled gradient."""
@@ -100,17 +105,21 @@ class Judge:
         return [rank for rank, x in zip(group.ranks, group.average(flags), strict=True) if x]
 
     def _explain(
-        self, params: list[Tensor], listed: list[Tensor], group: StepGroup, ratio: float
+        self,
+        params: list[Tensor],
+        listed: list[Tensor],
+        group: StepGroup,
+        cause: Cause,
+        ratio: float | None,
     ) -> BadStep:
         ranks = self._ranks_without_finite_loss(group)
         squares = torch.stack([self._square([param], len(group.ranks)) for param in params])
         means = group.average(squares)
         by_layer = self._by_layer(listed, means) if len(listed) == len(params) else {}
-        if math.isfinite(ratio):
-            cause = Cause.SPIKE
+        if ratio is not None:
             layer = max(by_layer, key=by_layer.__getitem__, default=None)
         else:
-            cause = Cause.LOSS if ranks else Cause.GRADIENT
+            cause = Cause.LOSS if ranks else cause
             # The backward pass carries a NaN to the earlier layers, so the last one is nearest to its origin.
             layer = next((x for x in reversed(by_layer) if not math.isfinite(by_layer[x])), None)
         return BadStep(
@@ -118,7 +127,7 @@ class Judge:
             cause=cause,
             ranks=ranks or list(group.ranks),
             layer=layer,
-            ratio=ratio if cause is Cause.SPIKE else None,
+            ratio=ratio,
         )
 
     def _by_layer(self, params: Sequence[Tensor], squares: Sequence[float]) -> dict[str, float]:

@@ -29,26 +29,31 @@ from lightning_sgd._run.run import Run
 from lightning_sgd._tensors.distributed import gather_texts
 from lightning_sgd._tensors.shards import USE_FSDP2, refuse_flattened_model
 from lightning_sgd.callbacks.skip_bad_steps.guard import StepGuard
-from lightning_sgd.callbacks.skip_bad_steps.skips import BadStep, SkipLog
+from lightning_sgd.callbacks.skip_bad_steps.skips import (
+    BadStep,
+    StepLog,
+    skips_finding,
+    spikes_finding,
+)
 from lightning_sgd.functional.noise.bad_steps import MAX_BAD_STEPS, StepHistory
-from lightning_sgd.functional.noise.spikes import SEVERE, WINDOW
+from lightning_sgd.functional.noise.spikes import WINDOW
 
 FOLDER = "bad_batches"
 
 
 @check_arguments
 class SkipBadSteps(HasFindings, TrainerCallback):
-    """Skip optimizer steps whose gradient is not finite or is a severe spike, and report their cause.
+    """Skip optimizer steps whose gradient is not finite, and report their cause.
 
-    A severe spike is a gradient norm, before clipping, of more than 16 times the median of the last 64 steps, and far
-    outside of their spread. A skipped step changes neither the weights, the optimizer state nor the running statistics
-    of normalization layers. ``global_step`` and the schedulers advance, as when a ``GradScaler`` skips a step.
+    A skipped step changes neither the weights, the optimizer state nor the running statistics of normalization layers.
+    ``global_step`` and the schedulers advance, as when a ``GradScaler`` skips a step. A spike of the gradient norm is
+    reported too, but it is trained on, because rare and healthy data causes spikes.
 
     Ranks that average their gradients skip together, and a replica of a strategy such as ``local_sgd`` skips alone. If
     48 of the last 64 steps were bad, the run ends with a ``RuntimeError``.
 
-    ``findings`` has the steps, with the ranks and the layer that caused them. The batches of the first five are saved
-    in ``bad_batches`` in the run's folder.
+    ``findings`` has the steps, with the ranks and the layer that caused them. The batches of the first five of each
+    kind are saved in ``bad_batches`` in the run's folder.
 
     .. list-table::
         :header-rows: 1
@@ -59,6 +64,9 @@ class SkipBadSteps(HasFindings, TrainerCallback):
           - skipped steps so far, added up over replicas that skip alone
 
     Cost: one read of the gradient and one wait for the device per step, and a copy of the batch and of small buffers.
+
+    Args:
+        max_norm: Also skip steps whose gradient norm, before clipping, exceeds this value.
 
     Example:
         >>> from lightning.pytorch import Trainer
@@ -73,9 +81,13 @@ class SkipBadSteps(HasFindings, TrainerCallback):
     skips_bad_steps = True
     """Read by the monitors, whose findings otherwise recommend this callback."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, max_norm: float | None = None) -> None:
+        remedy = "Use null to skip only the steps that are not finite."
+        expect(max_norm is None or max_norm > 0, "max_norm", "positive", max_norm, remedy)
+        self.max_norm = max_norm
         self._histories: dict[int, StepHistory] = {}
-        self._log = SkipLog()
+        self._log = StepLog()
+        self._spikes = StepLog()
         self._guard: StepGuard | None = None
         self._attached = ExitStack()
         self._last_logged: tuple[int, int] | None = None  # the step and the count
@@ -86,7 +98,8 @@ class SkipBadSteps(HasFindings, TrainerCallback):
         expect_supported(trainer, self)
         if stage == "fit" and trainer.global_step == 0:
             self._histories = {}
-            self._log = SkipLog()
+            self._log = StepLog()
+            self._spikes = StepLog()
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Reject a strategy under which no step can be skipped."""
@@ -98,7 +111,7 @@ class SkipBadSteps(HasFindings, TrainerCallback):
         preflight(trainer, self)
         self._last_logged = None
         folder = path_of(gather_texts(trainer, log_folder(trainer))[0], FOLDER)
-        guard = StepGuard(trainer, self._histories, self._log, folder)
+        guard = StepGuard(trainer, self._histories, self._log, self._spikes, self.max_norm, folder)
         self._guard = guard
         if isinstance(trainer.strategy, SkipsSteps):
             trainer.strategy.allow_skips(self._is_bad)
@@ -107,10 +120,8 @@ class SkipBadSteps(HasFindings, TrainerCallback):
         patches = self._attached.enter_context(Patches())
         patches.replace(plugin, "optimizer_step", partial(self._step, plugin.optimizer_step))
         self._attached.enter_context(register_optimizer_step_pre_hook(guard.before_any_step))
-        self._reporter.announce_start(
-            trainer,
-            f"skips steps whose gradient is not finite, or has a norm of {SEVERE:g} times the recent median.",
-        )
+        above = "" if self.max_norm is None else f", or has a norm above {self.max_norm:g}"
+        self._reporter.announce_start(trainer, f"skips steps whose gradient is not finite{above}.")
 
     def on_train_batch_start(
         self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int
@@ -147,16 +158,17 @@ class SkipBadSteps(HasFindings, TrainerCallback):
                 self._warn(trainer)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Report the steps that any rank has skipped."""
+        """Report the skipped steps and the spikes of all ranks."""
         folder = "" if self._guard is None else self._guard.folder
         self._release()
         self._log.gather(trainer)
+        self._spikes.gather(trainer)
         self._log_count(trainer, num_uncounted=0)
         files = ""
         with Run.of(trainer).reporting(f"{folder} cannot be listed"):
-            if trainer.is_global_zero and self._log.count and file_names(folder):
+            if trainer.is_global_zero and self._findings_so_far(trainer) and file_names(folder):
                 files = f"Batches: {folder}"
-        self._reporter.report(trainer, [self._log.finding(trainer.world_size)], files=files)
+        self._reporter.report(trainer, self._restored_findings(trainer), files=files)
 
     def on_exception(
         self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
@@ -173,9 +185,13 @@ class SkipBadSteps(HasFindings, TrainerCallback):
             self._release()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the recent norms, and the record of skipped steps."""
+        """Return the recent norms, and the records of skipped steps and spikes."""
         histories = {index: asdict(each) for index, each in self._histories.items()}
-        return {"histories": histories, "skips": self._log.state_dict()}
+        return {
+            "histories": histories,
+            "skips": self._log.state_dict(),
+            "spikes": self._spikes.state_dict(),
+        }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore :meth:`state_dict`. During training, it is that of another replica, whose skips are not ours."""
@@ -184,6 +200,7 @@ class SkipBadSteps(HasFindings, TrainerCallback):
             self._histories[index] = StepHistory(**history)
         if self._guard is None:
             self._log.load_state_dict(state_dict["skips"])
+            self._spikes.load_state_dict(state_dict.get("spikes", {}))
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave out what belongs to a running ``fit``."""
@@ -209,15 +226,16 @@ class SkipBadSteps(HasFindings, TrainerCallback):
 
     def _warn(self, trainer: Trainer) -> None:
         if self._log.count:
-            finding = self._log.finding(trainer.world_size)
+            finding = skips_finding(self._log, trainer.world_size)
             self._reporter.warn_now(trainer, finding)
             self._reporter.store_warnings(trainer, [finding])
 
     def _findings_so_far(self, trainer: Trainer) -> list[Finding]:
-        return [self._log.finding(trainer.world_size)] if self._log.count else []
+        return [each for each in self._restored_findings(trainer) if each.severity != "ok"]
 
     def _restored_findings(self, trainer: Trainer) -> list[Finding]:
-        return [self._log.finding(trainer.world_size)]
+        spikes = [spikes_finding(self._spikes, trainer.world_size)] if self._spikes.count else []
+        return [skips_finding(self._log, trainer.world_size), *spikes]
 
     def _reject_divergence(self, trainer: Trainer, last_skip: BadStep) -> None:
         for history in self._histories.values():

@@ -1,4 +1,4 @@
-"""The record of skipped steps, which reaches rank 0 without a wait, and its finding."""
+"""The records of skipped steps and of spikes, and their findings."""
 
 from __future__ import annotations
 
@@ -24,21 +24,22 @@ _KEY = "lightning_sgd/skips/{rank}"
 
 
 class Cause(Enum):
-    """Why a step is bad. Checkpoints and findings have the values."""
+    """Why a step is recorded. Checkpoints and findings have the values."""
 
     LOSS = "non_finite_loss"
     GRADIENT = "non_finite_gradient"
+    MAX_NORM = "max_norm"
     SPIKE = "spike"
 
 
 @dataclass(frozen=True, kw_only=True)
 class BadStep:
-    """A step that was skipped.
+    """A step that was skipped, or had a spike.
 
     Attributes:
         ranks: Those whose loss was not finite, or else all that have contributed to the gradient.
-        layer: The last one whose gradient was not finite, or the one with the largest part of a spike.
-        ratio: Of a spike to the recent median.
+        layer: The last one whose gradient was not finite, or the one with the largest part of the norm.
+        ratio: Of a finite norm to ``max_norm``, or of a spike to the recent median.
     """
 
     step: int
@@ -56,9 +57,10 @@ class BadStep:
             where = " on all ranks"
         else:
             where = ""
-        if self.cause is Cause.SPIKE:
+        if self.ratio is not None:
+            level = "its median" if self.cause is Cause.SPIKE else "`max_norm`"
             layer = f", with its largest part in `{self.layer}`" if self.layer else ""
-            return f"the gradient norm{where} was {self.ratio:.3g} times its median{layer}"
+            return f"the gradient norm{where} was {self.ratio:.3g} times {level}{layer}"
         gradient = f"the gradient of `{self.layer}`" if self.layer else "the gradient"
         if self.cause is Cause.LOSS:
             return f"the loss{where} was not finite, nor was {gradient}"
@@ -80,8 +82,8 @@ class _Skips:
         return cls(data["count"], first)
 
 
-class SkipLog:
-    """The skipped steps that this rank knows of, by the first rank of the group that has skipped them.
+class StepLog:
+    """The steps of one kind that this rank knows of, by the first rank of the group that has judged them.
 
     A replica that skips alone cannot wait for the others, so it leaves its record in the store of the process group.
     """
@@ -91,7 +93,7 @@ class SkipLog:
 
     @property
     def count(self) -> int:
-        """The number of skipped steps; a step counts once for each replica that has skipped it alone."""
+        """The number of steps; a step counts once for each replica that has judged it alone."""
         return sum(each.count for each in self._by_rank.values())
 
     def add(self, step: BadStep, first_rank: int) -> int:
@@ -135,32 +137,61 @@ class SkipLog:
         """Restore :meth:`state_dict`."""
         self._by_rank = {rank: _Skips.from_data(data) for rank, data in state.items()}
 
-    def finding(self, num_ranks: int) -> Finding:
-        """Return the warning about the skipped steps, or that there were none."""
-        if not self.count:
-            return Finding(severity="ok", code="no_bad_steps", summary="no step was skipped.")
+    @property
+    def first_steps(self) -> list[BadStep]:
+        """The steps that are described, of all groups."""
         listed = (step for skips in self._by_rank.values() for step in skips.first)
-        steps = sorted(listed, key=lambda each: (each.step, each.ranks))[:MAX_LISTED]
-        first, *later = [f"At step {x.step}, {x.describe(num_ranks)}." for x in steps]
-        numbers = [each.step for each in steps]
-        if self.count == 1:
-            summary = f"step {numbers[0]} was skipped: {steps[0].describe(num_ranks)}."
-        else:
-            summary = f"{self.count} steps were skipped: {_listed(numbers, self.count)}. {first}"
-        return Finding(
-            severity="warning",
-            code="skipped_steps",
-            summary=summary,
-            action="Check the saved batches. If they are sound, lower the learning rate.",
-            details=sentences(*later),
-            values={
-                "num_skipped": self.count,
-                "steps": numbers,
-                "causes": [each.cause.value for each in steps],
-                "ranks": [each.ranks for each in steps],
-                "layers": [each.layer for each in steps],
-            },
-        )
+        return sorted(listed, key=lambda each: (each.step, each.ranks))[:MAX_LISTED]
+
+
+def skips_finding(log: StepLog, num_ranks: int) -> Finding:
+    """Return the warning about the skipped steps, or that there were none."""
+    if not log.count:
+        return Finding(severity="ok", code="no_bad_steps", summary="no step was skipped.")
+    summary, details, values = _describe(log, num_ranks, "was skipped", "were skipped")
+    return Finding(
+        severity="warning",
+        code="skipped_steps",
+        summary=summary,
+        action="Check the saved batches. If they are sound, lower the learning rate.",
+        details=details,
+        values={"num_skipped": log.count, **values},
+    )
+
+
+def spikes_finding(log: StepLog, num_ranks: int) -> Finding:
+    """Name the spikes, of which there is at least one. That is no warning, since rare data causes them too."""
+    summary, details, values = _describe(
+        log, num_ranks, "was taken despite a spike", "were taken despite spikes"
+    )
+    return Finding(
+        severity="info",
+        code="spikes_trained_on",
+        summary=summary,
+        action="If the loss jumped there, check the saved batches, and set `gradient_clip_val`.",
+        details=details,
+        values={"num_spikes": log.count, **values},
+    )
+
+
+def _describe(
+    log: StepLog, num_ranks: int, singular: str, plural: str
+) -> tuple[str, str, dict[str, Any]]:
+    """Return the summary, the details and the values of a finding."""
+    steps = log.first_steps
+    first, *later = [f"At step {x.step}, {x.describe(num_ranks)}." for x in steps]
+    numbers = [each.step for each in steps]
+    if log.count == 1:
+        summary = f"step {numbers[0]} {singular}: {steps[0].describe(num_ranks)}."
+    else:
+        summary = f"{log.count} steps {plural}: {_listed(numbers, log.count)}. {first}"
+    values = {
+        "steps": numbers,
+        "causes": [each.cause.value for each in steps],
+        "ranks": [each.ranks for each in steps],
+        "layers": [each.layer for each in steps],
+    }
+    return summary, sentences(*later), values
 
 
 def _listed(numbers: Sequence[int], total: int) -> str:

@@ -48,6 +48,8 @@ from lightning_sgd.callbacks.rank_monitor.observer import FeatureObserver
 from lightning_sgd.callbacks.rank_monitor.rank_monitor import RankMonitor
 from lightning_sgd.callbacks.rank_monitor.structure import Structure
 from lightning_sgd.callbacks.rank_monitor.verdict import Check, Streak, Verdict
+from lightning_sgd.callbacks.skip_bad_steps.skip_bad_steps import SkipBadSteps
+from lightning_sgd.callbacks.skip_bad_steps.skips import StepLog
 from lightning_sgd.callbacks.tail_averaging._own_average import OwnAverage
 from lightning_sgd.callbacks.tail_averaging.averaged_weights import AveragedWeights
 from lightning_sgd.callbacks.tail_averaging.batch_statistics import AverageStatistics
@@ -296,6 +298,7 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "_own_average": lambda _: OwnAverage(),
         "_renamed_keys": lambda _: RenamedKeys(),
     },
+    SkipBadSteps: {"max_norm": None, "_spikes": lambda _: StepLog()},
     TailIndexMonitor: {"_norms": _gradient_norms},
     WeightRescaling: {"_renamed_keys": lambda _: RenamedKeys()},
     # Strategies and their parts.

@@ -26,6 +26,7 @@ from lightning_sgd.callbacks._monitoring.recorders._batch_sources import (
 from lightning_sgd.callbacks.rank_monitor.layers import Layer
 from lightning_sgd.callbacks.rank_monitor.summaries import Summary
 from lightning_sgd.callbacks.rank_monitor.verdict import Check, Mode, Outcome, Streak, Verdict
+from lightning_sgd.callbacks.skip_bad_steps.skips import StepLog
 from lightning_sgd.callbacks.tail_averaging.module_weights import SwappedTensors
 from lightning_sgd.callbacks.tail_averaging.tail_averaging import LoopPatches
 from lightning_sgd.functional.distributed.traffic import PeakBytes
@@ -73,6 +74,7 @@ MOVED: dict[str, object] = {
     "callbacks.rank_monitor.collapse.Summary": Summary,
     "callbacks.rank_monitor.collapse.Verdict": Verdict,
     "callbacks.rank_monitor.feature_hooks.Layer": Layer,
+    "callbacks.skip_bad_steps.skips.SkipLog": StepLog,
     "callbacks.tail_averaging.swapped_tensors.SwappedTensors": SwappedTensors,
     "callbacks.tail_averaging.tail_averaging._LoopPatches": LoopPatches,
     "data.tables.cells.PackedCells": Cells,

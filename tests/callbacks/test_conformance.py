@@ -9,8 +9,8 @@ from support.callback_training import Training
 
 from lightning_sgd.catalogue import plugins
 
-WITHOUT_ARGUMENTS = [each for each in plugins("callback") if each.name == "SkipBadSteps"]
-WITH_ARGUMENTS = [each for each in plugins("callback") if each not in WITHOUT_ARGUMENTS]
+SINGLE = [each for each in plugins("callback") if each.name == "SkipBadSteps"]
+REPEATABLE = [each for each in plugins("callback") if each not in SINGLE]
 
 
 @pytest.mark.compatible("training stays bitwise identical")
@@ -42,14 +42,14 @@ def test_a_failing_module_is_seen(subject, tmp_path):
 
 
 @pytest.mark.compatible("two instances")
-@pytest.mark.parametrize("plugin", WITH_ARGUMENTS, ids=lambda plugin: plugin.name)
+@pytest.mark.parametrize("plugin", REPEATABLE, ids=lambda plugin: plugin.name)
 def test_two_instances_keep_their_states_apart(subject, tmp_path):
     checks.check_two_instances(subject, tmp_path)
 
 
 @pytest.mark.compatible("two instances", "refused")
-@pytest.mark.parametrize("plugin", WITHOUT_ARGUMENTS, ids=lambda plugin: plugin.name)
-def test_a_second_instance_without_arguments_is_rejected(subject, tmp_path):
+@pytest.mark.parametrize("plugin", SINGLE, ids=lambda plugin: plugin.name)
+def test_a_second_instance_is_rejected(subject, tmp_path):
     with pytest.raises(RuntimeError, match="more than one stateful callback"):
         Training(tmp_path, subject.make(), subject.make()).run()
 

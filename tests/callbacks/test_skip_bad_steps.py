@@ -97,6 +97,54 @@ def test_a_healthy_run_equals_one_without_the_callback(run, tmp_path):
     assert [(each.severity, each.code) for each in subject.findings] == [("ok", "no_bad_steps")]
 
 
+@pytest.mark.parametrize("run", RUNS)
+def test_a_spike_is_named_and_saved_but_trained_on(run, tmp_path):
+    module, settings = RUNS[run]
+    batches = make_batches(bad={20: SPIKE})
+    ours, subject = fit(tmp_path, module(), batches, max_norm=None, **settings())
+    expected, _ = fit(tmp_path, module(), batches, skips=False, **settings())
+    assert_identical(state_of(ours), state_of(expected))
+    if run.startswith("float16"):  # where the spike overflows
+        return
+    spikes, skips = subject.findings
+    assert (skips.code, spikes.code, spikes.severity) == (
+        "no_bad_steps",
+        "spikes_trained_on",
+        "info",
+    )
+    step = 20 * len(ours.optimizers)
+    assert spikes.values["steps"][0] == step
+    assert_identical(torch.load(tmp_path / f"bad_batches/step_{step}_rank_0.pt"), {20: batches[20]})
+
+
+@pytest.mark.oracle
+def test_a_rare_task_is_learned_as_without_the_callback_and_hides_no_nan(tmp_path):
+    rare = dict.fromkeys(range(19, 150, 10), SPIKE)
+    batches = make_batches(150, rare | {145: NAN})
+    ours, subject = fit(tmp_path, Classifier(), batches, max_norm=None)
+    expected, _ = fit(tmp_path, Classifier(), without(batches, {145}), skips=False)
+    assert_identical(state_of(ours), state_of(expected))
+    assert [each.values["steps"] for each in subject.findings] == [[145], list(rare)]
+    names = {file.name for file in (tmp_path / "bad_batches").iterdir()}
+    assert names == {f"step_{step}_rank_0.pt" for step in (19, 29, 39, 49, 59, 145)}
+
+
+@pytest.mark.parametrize(("factor", "steps"), [(0.999, [0]), (1.001, None)])
+def test_max_norm_is_compared_with_the_norm_before_clipping(factor, steps, tmp_path):
+    (batch,) = make_batches(1)
+    module = Classifier()
+    norm = nn.utils.get_total_norm(torch.autograd.grad(module.loss(batch), module.parameters()))
+    max_norm = factor * float(norm)
+    _, subject = fit(tmp_path, Classifier(), [batch], max_norm=max_norm, gradient_clip_val=0.01)
+    assert subject.findings[0].values.get("steps") == steps
+
+
+@pytest.mark.parametrize("max_norm", [0, -1.0, math.nan])
+def test_max_norm_must_be_positive(max_norm):
+    with pytest.raises(ValueError, match="Expected `max_norm`"):
+        SkipBadSteps(max_norm=max_norm)
+
+
 def test_all_batches_of_an_accumulated_step_are_dropped_and_saved(tmp_path):
     batches = make_batches(60, {40: NAN})
     ours, _ = fit(tmp_path, Classifier(), batches, accumulate_grad_batches=3)
@@ -107,10 +155,10 @@ def test_all_batches_of_an_accumulated_step_are_dropped_and_saved(tmp_path):
 
 
 @pytest.mark.oracle
-def test_the_rule_agrees_with_scipy_on_heavy_tailed_norms():
+def test_the_spikes_agree_with_scipy_on_heavy_tailed_norms():
     logs = 0.8 * np.random.default_rng(0).standard_t(1.5, 2000).clip(-50, 50)
     history = StepHistory()
-    found = [history.judge(2**each) is not None for each in logs]
+    found = [history.find_spike(2**each) is not None for each in logs]
     expected = [False] * 16
     for step in range(16, len(logs)):
         window = logs[max(step - 64, 0) : step]
@@ -149,7 +197,7 @@ def test_a_large_loss_scale_is_no_spike_under_the_autocast_of_manual_optimizatio
         configure_optimizers = Classifier.configure_optimizers
 
     _, subject = fit(tmp_path, Single(), make_batches(bad={20: SPIKE}), **scaled(64.0))
-    assert subject.findings[0].values["causes"] == ["spike"]
+    assert subject.findings[0].values["causes"] == ["max_norm"]
 
 
 def test_the_finding_names_steps_causes_and_layers(tmp_path):
@@ -162,7 +210,7 @@ def test_the_finding_names_steps_causes_and_layers(tmp_path):
     assert finding.values == {
         "num_skipped": 4,
         "steps": [0, 20, 25, 30],
-        "causes": ["non_finite_loss", "spike", "non_finite_gradient", "non_finite_loss"],
+        "causes": ["non_finite_loss", "max_norm", "non_finite_gradient", "non_finite_loss"],
         "ranks": [[0]] * 4,
         "layers": ["net.3", layers[1], "net.1", "net.3"],
     }
@@ -279,16 +327,15 @@ def test_a_lazy_layer_survives_a_nan_in_its_first_batch(tmp_path):
     assert_identical(state_of(ours), state_of(expected))
 
 
-def test_the_findings_of_others_recommend_it_only_where_it_is_missing(tmp_path):
-    def spikes(*, skips):
-        monitor = lightning_sgd.TailIndexMonitor(save_figure=False, max_overhead=None)
-        fit(tmp_path, Classifier(), make_batches(bad={30: SPIKE}), skips=skips, callbacks=[monitor])
-        return next(each for each in monitor.findings if each.code == "gradient_spikes")
-
-    missing, present = spikes(skips=False), spikes(skips=True)
-    assert (missing.severity, present.severity) == ("warning", "info")
-    assert "SkipBadSteps" in missing.action
-    assert "SkipBadSteps" not in present.action
+@pytest.mark.parametrize("skips", [False, True])
+def test_the_advice_on_spikes_is_to_clip_with_and_without_it(skips, tmp_path):
+    monitor = lightning_sgd.TailIndexMonitor(save_figure=False, max_overhead=None)
+    batches = make_batches(bad={30: SPIKE})
+    fit(tmp_path, Classifier(), batches, skips=skips, max_norm=None, callbacks=[monitor])
+    (finding,) = (each for each in monitor.findings if each.code == "gradient_spikes")
+    assert finding.severity == "warning"
+    assert "gradient_clip_val" in finding.action
+    assert "SkipBadSteps" not in finding.action
 
 
 def test_a_skipped_last_batch_is_no_divergence_to_priority_sampling(tmp_path):
@@ -324,15 +371,7 @@ def test_a_graph_from_before_a_bad_step_can_still_be_used(tmp_path):
     assert subject.findings[0].values["steps"] == [40]
 
 
-def test_a_new_level_is_accepted_after_half_of_the_window(tmp_path):
-    batches = make_batches(200, dict.fromkeys(range(70, 200), SPIKE))
-    _, subject = fit(tmp_path, Classifier(), batches)
-    values = subject.findings[0].values
-    assert values["steps"] == list(range(70, 90))
-    assert values["num_skipped"] <= 32
-
-
-@pytest.mark.parametrize(("kind", "settings"), [(NAN, dict), (NAN_GRADIENT, scaled)])
+@pytest.mark.parametrize(("kind", "settings"), [(NAN, dict), (SPIKE, dict), (NAN_GRADIENT, scaled)])
 def test_many_bad_steps_end_the_run_with_the_last_good_weights(kind, settings, tmp_path):
     module = Classifier()
     batches = make_batches(120, dict.fromkeys(range(10, 120), kind))
@@ -353,36 +392,21 @@ def test_a_learning_rate_that_diverges_ends_the_run(tmp_path):
 
     module = Quadratic(partial(torch.optim.SGD, lr=0.01))
     with pytest.raises(RuntimeError, match="Training has diverged"):
-        fit(tmp_path, module, make_batches(300))
+        fit(tmp_path, module, make_batches(300), max_norm=None)
     assert all(param.isfinite().all() for param in module.parameters())
 
 
 def test_a_resumed_run_decides_and_reports_alike(tmp_path):
     batches = make_batches(12, {1: NAN, 9: SPIKE})
     saver = ModelCheckpoint(tmp_path, "{epoch}", save_top_k=-1)
-    whole, subject = fit(
-        tmp_path, Classifier(), batches, max_epochs=3, callbacks=[saver], enable_checkpointing=True
-    )
-    assert subject.findings[0].values["steps"] == [1, 13, 21, 25, 33]
+    run = partial(fit, tmp_path, batches=batches, max_norm=None, max_epochs=3)
+    whole, subject = run(Classifier(), callbacks=[saver], enable_checkpointing=True)
+    assert [each.values["steps"] for each in subject.findings] == [[1, 13, 25], [21, 33]]
     with pytest.warns(UserWarning, match="callbacks used to create the checkpoint"):
-        resumed, again = fit(
-            tmp_path, Classifier(), batches, max_epochs=3, ckpt_path=tmp_path / "epoch=1.ckpt"
-        )
+        resumed, again = run(Classifier(), ckpt_path=tmp_path / "epoch=1.ckpt")
     assert_identical(state_of(resumed), state_of(whole))
     assert again.findings == subject.findings
     assert again.state_dict() == subject.state_dict()
-
-
-def test_the_record_of_a_checkpoint_keeps_its_format():
-    """The stored checkpoint of the shared suite has no skipped step."""
-    step = {"step": 7, "cause": "spike", "ranks": [2, 3], "layer": "net.0", "ratio": 20.0}
-    state = {
-        "histories": {0: {"recent": [1.0], "were_bad": [True]}},
-        "skips": {2: {"count": 1, "first": [step]}},
-    }
-    subject = SkipBadSteps()
-    subject.load_state_dict(state)
-    assert subject.state_dict() == state
 
 
 def test_the_plugin_can_be_pickled_during_training(tmp_path):

@@ -166,11 +166,30 @@ def test_local_sgd_equals_a_plain_loop_that_leaves_the_steps_out(tmp_path):
             torch.testing.assert_close(ours["state"][0][name], expected)
 
 
-def test_a_spike_does_not_enter_the_drift_correction(tmp_path):
+@pytest.mark.parametrize(
+    "make",
+    [
+        DDPStrategy,
+        ShardedStepStrategy,
+        StochasticSignStrategy,
+        ByzantineStrategy,
+        partial(LocalSGDStrategy, period=4, drift_correction=True),
+    ],
+)
+def test_the_spike_of_one_rank_is_named_and_trained_on(make, tmp_path):
+    bad = {1: {21: SPIKE}}
+    ours = results(tmp_path, make, bad, max_norm=None)
+    for mine, theirs in zip(ours, results(tmp_path, make, bad, skips=False), strict=True):
+        assert_identical(mine["state"], theirs["state"])
+        assert mine["findings"][1]["values"]["steps"] == [21]
+    assert (tmp_path / "bad_batches/step_21_rank_1.pt").exists()
+
+
+def test_a_skipped_step_does_not_enter_the_drift_correction(tmp_path):
     make = partial(LocalSGDStrategy, period=4, drift_correction=True)
     spiked, _ = results(tmp_path, make, {1: {21: SPIKE}})
     broken, _ = results(tmp_path, make, {1: {21: NAN}})
-    assert values_of(spiked)["causes"] == ["spike"]
+    assert values_of(spiked)["causes"] == ["max_norm"]
     assert_identical(spiked["state"], broken["state"])
 
 
@@ -223,7 +242,7 @@ def test_a_resumed_run_decides_and_reports_alike(make, tmp_path):
     bad = {1: {1: NAN, 9: SPIKE}}
     whole = results(tmp_path, make, bad, settings=saving)
     resumed = results(tmp_path, make, bad, settings=saving, ckpt_path=tmp_path / "epoch=1.ckpt")
-    assert values_of(whole[0])["steps"] == [1, 13, 21, 25, 33]
+    assert values_of(whole[0])["steps"] == [1, 9, 13, 21, 25, 33]
     for mine, theirs in zip(resumed, whole, strict=True):
         assert_identical(mine["state"], theirs["state"])
         assert mine["findings"] == theirs["findings"]

@@ -18,6 +18,8 @@ from support.sharding import whole
 from support.training import trainer
 
 NAN, SPIKE, NAN_GRADIENT = "nan", "spike", "nan gradient"
+MAX_NORM = 10.0
+"""Lies between the norms of ordinary steps and of spikes."""
 ADAMW = partial(torch.optim.AdamW, lr=0.01)
 
 
@@ -90,9 +92,19 @@ class Sharded(Classifier):
             fully_shard(layer, mesh=self.device_mesh["data_parallel"])
 
 
-def fit(folder, module, batches, *, skips=True, callbacks=(), ckpt_path=None, **settings):
+def fit(
+    folder,
+    module,
+    batches,
+    *,
+    skips=True,
+    max_norm=MAX_NORM,
+    callbacks=(),
+    ckpt_path=None,
+    **settings,
+):
     """Train for one epoch; return the Trainer, and the callback if there is one."""
-    subject = SkipBadSteps() if skips else None
+    subject = SkipBadSteps(max_norm=max_norm) if skips else None
     callbacks = [*callbacks, subject] if skips else list(callbacks)
     settings = {"max_epochs": 1, "use_distributed_sampler": False, **settings}
     training = trainer(folder, callbacks=callbacks, **settings)
