@@ -7,7 +7,7 @@ import socket
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from statistics import median_low
-from typing import Any, ClassVar, cast
+from typing import Any, ClassVar
 
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.utilities import rank_zero_warn
@@ -17,20 +17,13 @@ from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect
 from lightning_sgd._run.finding import Finding, capitalized, sentences, with_caveat
 from lightning_sgd._run.message import MessageLike, detail
-from lightning_sgd._run.protocols import Faults, ReportsAggregation, StepReport
+from lightning_sgd._run.protocols import ReportsAggregation, StepReport
 from lightning_sgd._system.terminal import printable
 from lightning_sgd._tensors.distributed import gather_texts
 from lightning_sgd._tensors.rendezvous import meet
 from lightning_sgd.callbacks._monitoring.messages import not_measured
 from lightning_sgd.callbacks._monitoring.monitor import Monitor
-from lightning_sgd.callbacks._monitoring.too_few import with_too_few
-from lightning_sgd.functional.robust.rejections import (
-    DEVIATIONS,
-    RejectionTally,
-    by_rank,
-    deviations,
-    rejected,
-)
+from lightning_sgd.functional.robust.rejections import RejectionTally, by_rank, rejected
 
 ENOUGH_STEPS = 20
 """With fewer steps that show what became of each gradient, the end message clears no worker."""
@@ -38,9 +31,6 @@ NEGLIGIBLE = 1e-6
 """A norm of this fraction of the median counts as zero: under worker momentum, earlier gradients fade slowly."""
 
 ADVICE = "Check the data and hardware of the workers named."
-NOT_EXCLUDED = (
-    "With `num_byzantine=0` it was not excluded; a robust rule with `num_byzantine=1` can do that."
-)
 
 
 @check_arguments
@@ -68,11 +58,11 @@ class ByzantineMonitor(Monitor):
     the criterion is a distance above three times the median; then only measured steps count.
 
     The closing message names workers that were rejected significantly more often than by chance, and far more often
-    than the median worker. Whatever the rule rejects, it also names those whose gradients are often far from the
-    others, opposed to them, or zero. For rules without weights, it names those significantly far from the aggregate.
+    than the median worker. Whatever the rule rejects, it also names those that the strategy has found faulty, and
+    those whose gradients are often zero.
 
     A rank that was rejected in ``alarm_share`` of the last ``horizon`` steps, and at least twice as often as the median
-    rank, is named once in a warning, with its host. So is one that is often far, opposed or zero, which is checked
+    rank, is named once in a warning, with its host. So is one whose gradients are often zero, which is checked
     every ``horizon`` steps. Other strategies report nothing, and NaN is logged.
 
     Cost: distances take one pass over the gradients per measurement, and an exchange of n numbers; the rest costs
@@ -127,7 +117,6 @@ class ByzantineMonitor(Monitor):
     def reset(self) -> None:
         """Clear all counts."""
         self.tally = RejectionTally(self.horizon)
-        self.deviations = {kind: RejectionTally(self.horizon) for kind in DEVIATIONS}
         self._zeros = RejectionTally(self.horizon)
         self.named: list[int] = []
         self._last: list[float] = []
@@ -186,26 +175,15 @@ class ByzantineMonitor(Monitor):
             if report.step is None or self._seen.get(index) == report.step:
                 continue  # a batch without a step
             self._seen[index] = report.step
-            if report.distances is not None and report.weights is None:
-                units = _num_units(trainer, report)
-                self.tally.add_distances(by_rank(report.distances.tolist(), units))
             flags = rejected(report.num_workers, report.dropped, report.weights, report.distances)
             if flags is not None:
                 self._last = by_rank([float(flag) for flag in flags], _num_units(trainer, report))
                 self.tally.add(self._last)
-            self._count_deviations(trainer, report)
             self._count_zeros(trainer, report)
             self._raise_alarm(trainer)
 
-    def _count_deviations(self, trainer: Trainer, report: StepReport) -> None:
-        kept = sorted({*range(report.num_workers)} - {*report.dropped, *report.absent})
-        if report.gram is None or len(kept) < 3 or (units := _num_units(trainer, report)) < 3:
-            return
-        for kind, flags in deviations(report.gram, report.norms, kept).items():
-            self.deviations[kind].add(by_rank(flags, units))
-
     def _count_zeros(self, trainer: Trainer, report: StepReport) -> None:
-        """Count gradients of zero beside others, which are neither far from those nor opposed to them."""
+        """Count gradients of zero beside others, which the strategy takes for ordinary ones."""
         norms = {
             w: x for w, x in enumerate(report.norms) if math.isfinite(x) and w not in report.absent
         }
@@ -231,40 +209,24 @@ class ByzantineMonitor(Monitor):
         """Return whether so many workers send zeros that the sound ones are those that stand out."""
         return 2 * len(self._sending_zeros()) >= len(self._zeros.counts) > 0
 
-    @property
-    def _num_compared(self) -> int:
-        return max(tally.num_steps for tally in self.deviations.values())
-
-    def _deviating(self, trainer: Trainer) -> dict[int, str]:
-        return {
-            worker: f"was {kind} the others in {_percent(tally.shares()[worker])} of {tally.num_steps} steps"
-            for kind, tally in reversed(self.deviations.items())
-            if tally.num_steps >= ENOUGH_STEPS and len(tally.counts) == len(self.tally.counts)
-            for worker in tally.frequent(DEVIATIONS[kind], _faults(trainer).beta)
-        }
-
     def _raise_alarm(self, trainer: Trainer) -> None:
         if self.alarm_share is None:
             return
-        deviating = {} if self._num_compared % self.horizon else self._deviating(trainer)
         rejections = {
             worker: f"was rejected in {_percent(self.tally.recent[worker])} of the last {self.horizon} steps"
             for worker in self.tally.suspects(self.alarm_share)
         }
         zeros = {} if self._zeros.num_steps % self.horizon else self._sending_zeros()
-        found = deviating | rejections | zeros
+        found = rejections | zeros
         if found and self._has_mostly_zeros():
             found = zeros
         new = sorted(found.keys() - self.named)
         # A resumed run has named them before.
         if new or (found and not self._reporter.early_warnings):
-            action = ADVICE if rejections or zeros else _advice(trainer)
-            self._reporter.store_warnings(trainer, [self._name_faulty(found, action)])
+            self._reporter.store_warnings(trainer, [self._name_faulty(found)])
         for worker in new:
             self.named.append(worker)
-            advice = _advice(trainer)
-            if worker in rejections or worker in zeros:
-                advice = "Check its data, its memory and its hardware."
+            advice = "Check its data, its memory and its hardware."
             rank_zero_warn(f"{self._name(worker)} {found[worker]}. {advice}")
 
     def measure(self, trainer: Trainer, pl_module: LightningModule) -> Mapping[str, float]:
@@ -305,24 +267,18 @@ class ByzantineMonitor(Monitor):
         shares = self.tally.shares()
         zeros = self._sending_zeros()
         if self._has_mostly_zeros():
-            return [self._name_faulty(zeros, ADVICE)]
-        if not ((shares or zeros) and _reports(trainer)):
+            return [self._name_faulty(zeros)]
+        strategy = trainer.strategy
+        if not ((shares or zeros) and isinstance(strategy, ReportsAggregation)):
             return [not_measured("no step showed whether a worker was rejected.")]
-        said = {w: f"sent gradients that were {x}" for w, x in _faults(trainer).suspects().items()}
+        said = {w: f"sent gradients that were {x}" for w, x in strategy.faults.suspects().items()}
         for worker in tally.outliers():
             share = _percent(shares[worker])
             said[worker] = f"was rejected in {share} of steps ({tally.num_steps} steps measured)"
         said |= zeros
-        included = {w: text for w, text in self._deviating(trainer).items() if w not in said}
-        for worker, nearer in ({} if said or included else tally.far_away()).items():
-            included[worker] = (
-                f"was farther from the aggregate than {_percent(nearer)} of the others"
-            )
-        if found := said | included:
-            return [self._name_faulty(found, _advice(trainer) if included else ADVICE)]
-        return [self._clear_workers(trainer, shares)]
+        return [self._name_faulty(said) if said else self._clear_workers(shares)]
 
-    def _name_faulty(self, evidence: dict[int, str], action: str) -> Finding:
+    def _name_faulty(self, evidence: dict[int, str]) -> Finding:
         """Give the evidence on the first worker in the summary, which only names the next few."""
         first, *others = evidence
         named = [self._name(worker) for worker in others[:3]]
@@ -335,22 +291,20 @@ class ByzantineMonitor(Monitor):
             severity="warning",
             code="faulty_workers",
             summary=f"{verdict}: {self._name(first)} {evidence[first]}{also}.",
-            action=action,
+            action=ADVICE,
             details=sentences(*details),
             values={"workers": sorted(evidence)},
         )
 
-    def _clear_workers(self, trainer: Trainer, shares: list[float]) -> Finding:
+    def _clear_workers(self, shares: list[float]) -> Finding:
         """Say that no worker stands out, if enough of them were compared often enough."""
         if len(shares) < 3:
             summary = "distances cannot single out a worker among fewer than three."
             return Finding(severity="info", code="workers_inconclusive", summary=summary)
-        num_compared = max(self._num_compared, self.tally.num_measured)
-        if num_compared < (enough := max(ENOUGH_STEPS, round(3 / (1 - _faults(trainer).beta)))):
+        num_compared = self._zeros.num_steps
+        if num_compared < ENOUGH_STEPS:
             summary = "the workers cannot be judged."
             finding = Finding(severity="info", code="workers_inconclusive", summary=summary)
-            if self.tally.num_measured:
-                return with_too_few(finding, trainer, self._schedule, num_compared, enough)
             why = f"It could compare {num_compared} of the steps, too few to show a difference."
             return with_caveat(finding, why)
         summary = f"no worker stands out in the {num_compared} steps compared"
@@ -370,38 +324,27 @@ class ByzantineMonitor(Monitor):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the counts, and the state of the schedule."""
-        tally = asdict(self.tally)
-        if not self.tally.num_measured:  # then the state is that of earlier versions
-            del tally["num_measured"], tally["nearer"]
-        state = {**super().state_dict(), "tally": tally, "named": list(self.named)}
-        compared = {kind: asdict(each) for kind, each in self.deviations.items() if each.num_steps}
+        state = {**super().state_dict(), "tally": asdict(self.tally), "named": list(self.named)}
         if self._zeros.num_steps:
             state["zeros"] = asdict(self._zeros)
-        return state | ({"deviations": compared} if compared else {})
+        return state
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore :meth:`state_dict`."""
         super().load_state_dict(state_dict)
-        self.tally = RejectionTally(**state_dict["tally"])
+        # Up to 0.8.0, it also compared distances, as the strategy's records do.
+        tally = {
+            k: x for k, x in state_dict["tally"].items() if k not in ("num_measured", "nearer")
+        }
+        self.tally = RejectionTally(**tally)
         self.named = list(state_dict["named"])
-        saved = state_dict.get("deviations", {})
         self._zeros = RejectionTally(**state_dict.get("zeros", {"horizon": self.horizon}))
-        for kind in DEVIATIONS:
-            self.deviations[kind] = RejectionTally(**saved.get(kind, {"horizon": self.horizon}))
 
 
 def _reports(trainer: Trainer) -> Sequence[StepReport]:
     """Return the reports of the last step, by optimizer; none if the strategy makes none."""
     strategy = trainer.strategy
     return strategy.reports if isinstance(strategy, ReportsAggregation) else ()
-
-
-def _faults(trainer: Trainer) -> Faults:
-    return cast("ReportsAggregation", trainer.strategy).faults
-
-
-def _advice(trainer: Trainer) -> str:
-    return ADVICE if _faults(trainer).num_byzantine else f"{NOT_EXCLUDED} {ADVICE}"
 
 
 def _num_units(trainer: Trainer, report: StepReport | None) -> int:

@@ -60,7 +60,7 @@ from lightning_sgd.callbacks.weight_rescaling.weight_rescaling import WeightResc
 from lightning_sgd.functional.distributed.local_sgd import PeriodSchedule
 from lightning_sgd.functional.distributed.traffic import PeakBytes
 from lightning_sgd.functional.noise.spikes import NormHistory
-from lightning_sgd.functional.robust.rejections import DEVIATIONS, RejectionTally
+from lightning_sgd.functional.robust.rejections import RejectionTally
 from lightning_sgd.functional.sampling.relative_losses import RunningLoss
 from lightning_sgd.strategies import (
     ElasticLocalSGDStrategy,
@@ -231,10 +231,7 @@ DEFAULTS: dict[type, dict[str, Default]] = {
     AveragedWeights: {"has_diverged": False},
     BatchSizeDoubling: {"_is_counted": False},
     BoundTracker: {"_counters": lambda _: []},
-    ByzantineMonitor: {
-        "deviations": lambda old: {kind: RejectionTally(old.horizon) for kind in DEVIATIONS},
-        "_zeros": lambda old: RejectionTally(old.horizon),
-    },
+    ByzantineMonitor: {"_zeros": lambda old: RejectionTally(old.horizon)},
     Check: {"is_output": False},
     CollapseJudge: {
         "structure": _structure,
@@ -303,14 +300,14 @@ DEFAULTS: dict[type, dict[str, Default]] = {
     WeightRescaling: {"_renamed_keys": lambda _: RenamedKeys()},
     # Strategies and their parts.
     ByzantineStrategy: {
-        "faults": lambda old: FaultLog(old.rule.num_byzantine, old.momenta.beta),
+        "faults": lambda old: FaultLog(old.rule.num_byzantine),
         "_drop_warnings": lambda old: DroppedGradients(old.faults),
         "_arguments": lambda old: RuleChoice(old.rule, None),
         "_choice": attrgetter("_arguments"),
     },
     DPSign: {"ledger": lambda _: PrivacyLedger()},
     DroppedGradients: {
-        "_faults": lambda old: FaultLog(vars(old)["_num_byzantine"], 0.0),
+        "_faults": lambda old: FaultLog(vars(old)["_num_byzantine"]),
         "_warned": lambda _: set(),
     },
     ElasticLocalSGDStrategy: {

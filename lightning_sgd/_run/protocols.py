@@ -90,14 +90,10 @@ class StepReport(Protocol):
     absent: tuple[int, ...]
     distances: Tensor | None
     norms: Sequence[float]
-    gram: Tensor | None
 
 
 class Faults(Protocol):
-    """The workers' non-finite and huge gradients, and the settings under which they are judged."""
-
-    num_byzantine: int
-    beta: float
+    """The faults that a strategy has seen in the workers' gradients."""
 
     def suspects(self) -> dict[int, str]:
         """Return the record of each replica or micro-batch that has too many of them."""

@@ -32,6 +32,7 @@ from lightning_sgd._system.terminal import printable
 from lightning_sgd.aggregation import Aggregator, Attack, Mimic
 from lightning_sgd.functional.distributed.flat_buffers import carry_over, spans
 from lightning_sgd.functional.distributed.flat_gradients import are_finite
+from lightning_sgd.functional.robust.records import WorkerRecords
 from lightning_sgd.strategies._comm.agreed_rows import AgreedRows, can_agree, check_agreement
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Purpose
@@ -52,10 +53,10 @@ from lightning_sgd.strategies.byzantine.bucket_scatter import (
     count_buckets,
 )
 from lightning_sgd.strategies.byzantine.dropped_gradients import DroppedGradients
-from lightning_sgd.strategies.byzantine.fault_log import Evidence, FaultLog
+from lightning_sgd.strategies.byzantine.fault_log import BIASED, Evidence, FaultLog
 from lightning_sgd.strategies.byzantine.kept_statistics import KeptStatistics
 from lightning_sgd.strategies.byzantine.robust_reduce import RobustReduce
-from lightning_sgd.strategies.byzantine.rule_choice import RuleChoice, tolerated_faults
+from lightning_sgd.strategies.byzantine.rule_choice import RECORD, RuleChoice, tolerated_faults
 from lightning_sgd.strategies.byzantine.shard_audit import ShardAudit
 from lightning_sgd.strategies.byzantine.sharded_rule import (
     MixingPlan,
@@ -76,11 +77,11 @@ Exchange: TypeAlias = Literal["sharded", "gathered"]
 class ByzantineStrategy(GradientAggregationStrategy):
     r"""Aggregates gradients with a robust rule that tolerates a minority of faulty workers.
 
-    A faulty worker may send anything: gradients from poisoned or mislabelled data or from faulty hardware, NaN,
-    infinity, flipped bits, or adversarial vectors. Up to ``num_byzantine`` workers may be faulty in each step, and they
-    may change between steps. By default that is one from three workers on, and otherwise as many as stay below a
-    quarter, which the paper's theorem requires. Its probability bound needs thousands of workers; for a few ranks the
-    evidence is empirical. A single worker skips the steps in which its gradient is not finite.
+    A faulty worker may send anything: gradients from poisoned or mislabeled data or from faulty hardware, NaN,
+    infinity, flipped bits, or adversarial vectors. The default rule takes the plain mean of the workers whose record is
+    ordinary, so healthy ranks train as under DDP. It leaves out gradients that are not finite or huge, and workers
+    whose gradients are often too large, or are biased. The other rules judge each step alone, and tolerate up to
+    ``num_byzantine`` faulty workers in it. A single worker skips the steps in which its gradient is not finite.
 
     ``sharded``: rank i receives the i-th shard of every rank's gradient; norms and inner products are summed over the
     ranks; all ranks derive the same weights from them; rank i combines its shard and sends it to all. All replicas stay
@@ -90,11 +91,11 @@ class ByzantineStrategy(GradientAggregationStrategy):
     each has sent even if up to ``num_byzantine`` of them lie, provided these are fewer than a third. That takes
     about n^(f + 1) digests per step; settings that need more than a million are rejected.
 
-    Cost per rank and step: as many bytes as a ring all-reduce, one pass over the gradients for norms, one for
-    n × n inner products; 2 + 1/n copies of the gradient in memory, where DDP has one, and one momentum per worker.
+    Cost per rank and step: as many bytes as a ring all-reduce, one pass over the gradients for norms, and for
+    some rules one for inner products; 2 + 1/n copies of the gradient in memory, where DDP has one, and one momentum per worker.
     With ``gathered`` (n − 1)·4d bytes for d parameters, n/2 times as many, n passes, and n copies.
 
-    A worker with more non-finite or huge gradients than chance explains is named, with its host and device.
+    Under any rule, a worker that is biased, or has too many non-finite or huge gradients, is named with its host.
 
     Call :meth:`mark_loaded` if you write new weights during training.
 
@@ -110,7 +111,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
 
     Args:
         aggregator: Aggregation rule: a name such as ``filter``, ``nnm+trmean`` or ``krum``, or an aggregator
-            object. ``auto`` is centered clipping from the medoid, or the mean if no fault is tolerated.
+            object. ``auto`` is ``record``, the mean of the ordinary workers, or the rule of the checkpoint.
         num_byzantine: Number of workers that may be faulty in a step [f], fewer than half. ``auto`` follows the
             number of gradients in each step, and null is 0; both leave the value of an aggregator object.
         worker_momentum: Each worker sends :math:`m \leftarrow \beta m + (1 - \beta) g` instead of its gradient g [β];
@@ -203,7 +204,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
         )
         self._set_checkpoint_format(save_distributed_checkpoint)
         self._arguments = RuleChoice(aggregator, num_byzantine)
-        self._choice = self._arguments  # of this run, which may continue that of a checkpoint
+        self._choice = self._arguments.continued({})  # of this run
         self.rule = self._choice.make_rule(1)  # for its errors; `choose` knows the workers
         remedy = "Try 0.9, or 0 to disable it."
         expect(0 <= worker_momentum < 1, "worker_momentum", "in [0, 1)", worker_momentum, remedy)
@@ -241,7 +242,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
         self._overlapped: OverlappedAggregation | None = None
         self.audit: ShardAudit | None = None
         self.simulated_attack: SimulatedAttack | None = None
-        self.faults = FaultLog(self.rule.num_byzantine, worker_momentum)
+        self.faults = FaultLog(self.rule.num_byzantine)
         self._drop_warnings = DroppedGradients(self.faults)
 
     @property
@@ -256,13 +257,19 @@ class ByzantineStrategy(GradientAggregationStrategy):
             how += ", one per micro-batch"
         if self.momenta.beta:
             how += f" with momentum {self.momenta.beta}"
-        how += f" by {self.rule!r}"
+        by_record = self._choice.aggregator == RECORD
+        name = (
+            "the mean of the workers with an ordinary record"
+            if by_record
+            else type(self.rule).__name__
+        )
+        how += f" by {name if by_record else repr(self.rule)}"
         if self.is_gathered:
             how += " on every rank"
         if self.audit_every:
             how += f", audited every {self.audit_every} steps"
         attack = f", simulated attack by {self.byzantine_ranks}" if self.attack else ""
-        return "combined" + detail(how, f" by {type(self.rule).__name__}") + attack
+        return "combined" + detail(how, f" by {name}") + attack
 
     @property
     def reports(self) -> list[StepReport]:
@@ -293,9 +300,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
 
     def choose(self, checkpoint: Mapping[str, Any] | None) -> None:
         """Choose the rule for this number of workers, or continue with that of a checkpoint."""
-        choice = self._arguments
-        if checkpoint is not None:
-            choice = choice.continued(checkpoint)
+        choice = self._arguments.continued(checkpoint or {})
         if self.is_gathered:  # each further liar multiplies the digests by the number of ranks
             max_faults = 1 if can_agree(self.world_size, 1) else 0
             choice = replace(choice, max_faults=max_faults)
@@ -329,10 +334,17 @@ class ByzantineStrategy(GradientAggregationStrategy):
         choice = self._choice if self._choice.follows_workers else None
         # A rule of its own for each optimizer, because rules keep a state from step to step.
         self._sharded = [
-            ShardedRule(copy.deepcopy(self.rule), drops_more, choice=choice) for _ in self.replicas
+            ShardedRule(
+                copy.deepcopy(self.rule),
+                drops_more,
+                choice=choice,
+                uses_records=self._choice.aggregator == RECORD,
+                records=WorkerRecords(self.momenta.beta),
+            )
+            for _ in self.replicas
         ]
         self.momenta = WorkerMomentum(self.momenta.beta)
-        self.faults = FaultLog(f, self.momenta.beta, self._gather_places(), self.has_scaler)
+        self.faults = FaultLog(f, self._gather_places(), self.has_scaler)
         self._drop_warnings = DroppedGradients(self.faults)
         self.simulated_attack = self._make_attack()
         self.audit = self._make_audit()
@@ -356,7 +368,7 @@ class ByzantineStrategy(GradientAggregationStrategy):
         f = self.rule.num_byzantine
         if self._choice.follows_workers:
             return False
-        if self._choice.aggregator == "auto":
+        if self._choice.aggregator in (RECORD, "auto"):
             return f > tolerated_faults(self.num_workers)
         return 4 * f >= self.num_workers
 
@@ -582,9 +594,11 @@ class ByzantineStrategy(GradientAggregationStrategy):
         plan = sharded.decide(columns, absent, previous, self._sums, replica.num_steps, curable)
         self.faults.num_byzantine = max(self.faults.num_byzantine, sharded.rule.num_byzantine)
         overflows = sharded.overflows(curable) if isinstance(plan, NoResult) else []
-        faulty = self.faults.note(sharded.report, replica.index, overflows)
-        if faulty:
-            self._name_suspects(was_dropped=faulty.issubset(sharded.report.dropped))
+        faulty = self.faults.note(sharded.report, overflows)
+        if faulty or sharded.report.biased:
+            self._name_suspects(
+                was_dropped=isinstance(plan, NoResult) or faulty.isdisjoint(plan.kept)
+            )
         if isinstance(plan, NoResult):
             if self.has_scaler and (overflows or not plan.faulty):
                 self._note_skip(sharded.report, overflows, replica.num_steps)
@@ -709,12 +723,21 @@ class ByzantineStrategy(GradientAggregationStrategy):
         return 0, num_momenta
 
     def own_state(self) -> dict[str, Any]:
-        """Return the momentum of this rank's workers."""
-        return {"momenta": self.momenta.state_dict(self.replicas)}
+        """Return the momentum of this rank's workers, and its shard of the records."""
+        samples = [sharded.records.samples.clone() for sharded in self._sharded]
+        return {"momenta": self.momenta.state_dict(self.replicas), "samples": samples}
 
     def load_own_state(self, state: dict[str, Any]) -> None:
-        """Restore the momentum of this rank's workers."""
+        """Restore :meth:`own_state`, after :meth:`load_shared_state`."""
         self.momenta.load_state_dict(state["momenta"], self.root_device)
+        biased = self.faults.evidence.events.get(BIASED, ())
+        for sharded, samples in zip(self._sharded, state.get("samples", ()), strict=False):
+            records = sharded.records
+            records.samples = samples.to("cpu", copy=True)
+            for worker, record in list(records.by_worker.items()):
+                (name,) = self.faults.names([worker % self.num_replicas], self.num_replicas)
+                if record.is_biased and self.num_replicas > 1 and name not in biased:
+                    records.forget(worker)  # its host has been replaced
 
     def shared_state(self) -> dict[str, Any]:
         """Return the choice and state of the rules, that of the simulated attack, and the faults so far."""
@@ -727,7 +750,11 @@ class ByzantineStrategy(GradientAggregationStrategy):
 
     def load_shared_state(self, state: dict[str, Any]) -> None:
         """Restore :meth:`shared_state`."""
-        self.faults.evidence = Evidence(**copy.deepcopy(state.get("faults", {})))
+        evidence = copy.deepcopy(state.get("faults", {}))
+        # Up to 0.8.0, the largest usual norm of each optimizer was all that a record had.
+        for sharded, norms in zip(self._sharded, evidence.pop("norms", {}).values(), strict=False):
+            sharded.records.largest_usual = norms[0]
+        self.faults.evidence = Evidence(**evidence)
         self._distrust_suspects()
         for sharded, saved in zip(self._sharded, state.get("rules", []), strict=False):
             sharded.load_state_dict(saved)

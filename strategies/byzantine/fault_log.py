@@ -1,4 +1,4 @@
-"""Count the non-finite and huge gradients of each worker, and name those that have too many."""
+"""Count the faults of each worker, and name those that have too many."""
 
 from __future__ import annotations
 
@@ -7,8 +7,11 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
 from lightning_sgd._run.finding import Finding
-from lightning_sgd.functional.robust.rejections import HUGE, concentrated, find_huge
+from lightning_sgd.functional.robust.records import HUGE
+from lightning_sgd.functional.robust.rejections import concentrated
 from lightning_sgd.strategies.byzantine.sharded_rule import StepReport
+
+BIASED = "biased"
 
 
 @dataclass
@@ -19,28 +22,24 @@ class Evidence:
         events: Count, first and last step, by kind and name.
         streaks: The steps and loss scales of a worker's overflows, while it had one in every skipped step.
         incurable: Those that stayed non-finite at a far lower loss scale, of at most 1.
-        norms: The state of ``find_huge``, by optimizer.
     """
 
     events: dict[str, dict[str, list[int]]] = field(default_factory=dict)
     streaks: dict[str, list[list[float]]] = field(default_factory=dict)
     incurable: list[str] = field(default_factory=list)
-    norms: dict[str, list[float]] = field(default_factory=dict)
 
 
 class FaultLog:
     """The faults of each replica, or of each micro-batch of a single one; the same on all ranks.
 
     Args:
-        beta: Worker momentum.
         places: The name of each replica, with host and device, if there are several.
     """
 
     def __init__(
-        self, num_byzantine: int, beta: float, places: Sequence[str] = (), has_scaler: bool = False
+        self, num_byzantine: int, places: Sequence[str] = (), has_scaler: bool = False
     ) -> None:
         self.num_byzantine = num_byzantine
-        self.beta = beta
         self._has_scaler = has_scaler
         self.evidence = Evidence()
         self._places = places
@@ -59,16 +58,16 @@ class FaultLog:
         names = self.names(range(num_workers), num_workers)
         return [worker for worker, name in enumerate(names) if name not in self.evidence.incurable]
 
-    def note(self, report: StepReport, optimizer: int, overflows: Collection[int]) -> set[int]:
-        """Count the faults of a step, apart from the ``overflows`` that skip it, and return their workers."""
+    def note(self, report: StepReport, overflows: Collection[int]) -> set[int]:
+        """Count the faults of a step, apart from the ``overflows`` that skip it, and return the non-finite and huge."""
         names = self.names(range(report.num_workers), report.num_workers)
         self._names |= dict.fromkeys(names)
-        norms = [math.nan if w in report.faulty else x for w, x in enumerate(report.norms)]
-        huge = find_huge(norms, self.evidence.norms.setdefault(str(optimizer), []), self.beta)
+        for worker in report.biased:
+            self._count(BIASED, names[worker], report.step or 0)
         # What happens to most workers has its cause in the weights, or in the loss scale.
         if not report.is_mostly_finite:
             return set()
-        found = {*huge, *report.faulty} - set(overflows)
+        found = {*report.huge, *report.faulty} - set(overflows)
         for worker in sorted(found):
             kind = "huge" if math.isfinite(report.norms[worker]) else "non-finite"
             self._count(kind, names[worker], report.step or 0)
@@ -106,9 +105,10 @@ class FaultLog:
         seen[name] = [count, min(first, step), step]
 
     def suspects(self) -> dict[int, str]:
-        """Return the record of each replica or micro-batch that has too many faults of one kind for chance."""
+        """Return the record of each replica or micro-batch that was biased, or has too many faults for chance."""
         names = list(self._names)
-        found = [unit for unit, name in enumerate(names) if name in self.evidence.incurable]
+        certain = {*self.evidence.incurable, *self.evidence.events.get(BIASED, ())}
+        found = [unit for unit, name in enumerate(names) if name in certain]
         for kind, seen in self.evidence.events.items():
             # Overflows that the rule filters depend on the tail of the norms, which differs between honest shards.
             slack = 3 if self._has_scaler and kind == "non-finite" else 1
@@ -139,8 +139,8 @@ class FaultLog:
             advice = " A lower loss scale did not help, so that no longer skips a step."
         elif self._has_scaler and name in events.get("non-finite", ()):
             advice = " These may be overflows, which a run with `num_byzantine=0` would cure."
-        elif not self.num_byzantine and name in events.get("huge", ()):
-            advice = " Set `num_byzantine` to exclude also those that do not overflow."
+        elif name in events.get(BIASED, ()):
+            advice = " If its data only differs from the rest, shuffle it across the ranks: a robust rule leaves it out."
         return f"Check its data and hardware.{advice}"
 
     def latest(self) -> list[str]:

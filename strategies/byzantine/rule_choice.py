@@ -10,10 +10,8 @@ from typing import Any, Literal
 from lightning_sgd.aggregation import Aggregator, Mean, get_aggregator
 from lightning_sgd.strategies._checkpoints.contents import KEY
 
-DEFAULT_RULE = "cclip(start='medoid')"
-
-MEAN_WITH_DISTANCES = "filter"
-"""Without faults the filter is the mean, but it reports the inner products by which a monitor names workers."""
+RECORD = "record"
+"""The default rule: the mean of the workers whose record is ordinary."""
 
 EARLIER_DEFAULTS = {"aggregator": "filter", "num_byzantine": None}
 """Those of the releases whose checkpoints store no choices."""
@@ -36,6 +34,7 @@ class RuleChoice:
     """The arguments of the strategy that select the rule.
 
     Attributes:
+        aggregator: After :meth:`continued`, it is ``auto`` only for a checkpoint of 0.8.0, where that meant clipping.
         max_faults: Limit of a ``num_byzantine`` that is ``auto``, if the exchange has one.
     """
 
@@ -55,7 +54,7 @@ class RuleChoice:
         if isinstance(self.aggregator, Aggregator):
             return self.aggregator
         plain = self._tolerating(0)
-        if self.num_byzantine is None or isinstance(plain, Mean):
+        if self.num_byzantine is None or (isinstance(plain, Mean) and self.aggregator != RECORD):
             return plain
         most = tolerated_faults(num_workers)
         if self.max_faults is not None:
@@ -68,20 +67,24 @@ class RuleChoice:
         return plain
 
     def _tolerating(self, num_faults: int) -> Aggregator:
-        if self.aggregator != "auto":
-            return get_aggregator(self.aggregator, num_faults)
-        return get_aggregator(DEFAULT_RULE if num_faults else MEAN_WITH_DISTANCES, num_faults)
+        if self.aggregator == RECORD:
+            return Mean(num_faults)
+        if self.aggregator == "auto":
+            return get_aggregator("cclip(start='medoid')" if num_faults else "filter", num_faults)
+        return get_aggregator(self.aggregator, num_faults)
 
     def state_dict(self) -> dict[str, Any]:
         """Return what :meth:`continued` reads. An object is not stored, so a resumed run has to pass it again."""
         if isinstance(self.aggregator, Aggregator):
-            return {"aggregator": "auto", "num_byzantine": self.aggregator.num_byzantine}
+            return {"aggregator": RECORD, "num_byzantine": self.aggregator.num_byzantine}
         return {"aggregator": self.aggregator, "num_byzantine": self.num_byzantine}
 
     def continued(self, checkpoint: Mapping[str, Any]) -> RuleChoice:
-        """Replace ``auto`` by the arguments of the run that wrote a checkpoint, if that was of this strategy."""
-        shared = checkpoint.get(KEY, {}).get("shared", {})
-        if "rules" not in shared or isinstance(self.aggregator, Aggregator):
+        """Replace ``auto`` by the arguments of the run that wrote a checkpoint of this strategy, or by the default."""
+        if isinstance(self.aggregator, Aggregator):
             return self
-        saved = shared.get("rule_choice", EARLIER_DEFAULTS)
+        shared = checkpoint.get(KEY, {}).get("shared", {})
+        saved = {"aggregator": RECORD}
+        if "rules" in shared:
+            saved = shared.get("rule_choice", EARLIER_DEFAULTS)
         return replace(self, **{k: x for k, x in saved.items() if getattr(self, k) == "auto"})

@@ -3,8 +3,8 @@
 Each optimizer step, before unscaling and clipping, does this:
 
 1. Every rank sends shard i of its gradient to rank i. Missing gradients count as zero.
-2. Norms and inner products are summed across ranks in float64. All ranks drop the same non-finite or huge gradients and
-   derive the same weights.
+2. Norms and inner products are summed across ranks in float64. All ranks update the workers' records, drop the same
+   gradients and derive the same weights.
 3. Rank i aggregates its shard and sends it to all.
 """
 
@@ -22,6 +22,8 @@ from lightning_sgd._inputs.validation import expect
 from lightning_sgd._tensors.devices import to_host
 from lightning_sgd.aggregation import Aggregator
 from lightning_sgd.functional.distributed.flat_gradients import FlatGradients
+from lightning_sgd.functional.distributed.lr_compensation import sample_stride
+from lightning_sgd.functional.robust.records import SAMPLE_SIZE, WorkerRecords
 from lightning_sgd.functional.robust.stacked_rows import (
     BLOCK,
     Rows,
@@ -55,7 +57,8 @@ class StepReport:
         distances: Distance of each row from the result, of shape (N,), if requested.
         faulty: Workers whose rows were not finite, or too large for inner products.
         norms: Norm of each row.
-        gram: Inner products of the rows, whatever was subtracted from them; ``None`` if the rule needs none.
+        huge: Workers whose record has found a new gradient too large.
+        biased: Workers whose record shows a bias.
     """
 
     step: int | None = None
@@ -67,7 +70,8 @@ class StepReport:
     distances: Tensor | None = None
     faulty: tuple[int, ...] = ()
     norms: Sequence[float] = ()
-    gram: Tensor | None = None
+    huge: tuple[int, ...] = ()
+    biased: tuple[int, ...] = ()
 
     @property
     def is_mostly_finite(self) -> bool:
@@ -113,6 +117,7 @@ class ShardedRule:
     Args:
         drops_more: Whether rows that are not finite are dropped also if there are more than the rule expects.
         choice: If given, it replaces the rule whenever the number of workers with a gradient changes.
+        uses_records: Whether the result is the mean of the workers whose record is ordinary. Any rule keeps records.
     """
 
     rule: Aggregator
@@ -120,6 +125,8 @@ class ShardedRule:
     report: StepReport = field(default_factory=StepReport)
     previous: Tensor | None = None  # the last result, of all shards, for rules that start from it
     choice: RuleChoice | None = None
+    uses_records: bool = False
+    records: WorkerRecords = field(default_factory=WorkerRecords)
     _num_workers: int | None = None  # for which the choice has made the rule
 
     def decide(
@@ -141,12 +148,13 @@ class ShardedRule:
             step: Optimizer steps so far.
             may_overflow: Workers whose non-finite rows a lower loss scale may cure.
         """
-        norms, gram = self._measure(columns, previous, exchange, step)
+        norms, gram, products = self._measure(columns, previous, exchange, step, len(absent))
         lengths = norms.sqrt().tolist()
         norms = self._limited(norms, columns.dtype)
         missing, faulty = _classify_rows(norms, absent)
         self._follow_workers(len(norms) - len(missing))
         f = self.rule.num_byzantine
+        records = self.records.judge(norms.sqrt().tolist(), products)
         self.report = StepReport(
             step=step,
             num_workers=len(norms),
@@ -154,7 +162,8 @@ class ShardedRule:
             absent=tuple(missing),
             faulty=tuple(faulty),
             norms=lengths,
-            gram=gram if len(gram) else None,
+            huge=tuple(i for i, each in records.items() if each.is_large and each.is_new),
+            biased=tuple(i for i, each in records.items() if each.is_biased),
         )
         if len(faulty) + len(missing) == len(norms):
             return NoResult(faulty, "no worker has a finite gradient")
@@ -175,6 +184,10 @@ class ShardedRule:
                 reason = f"workers {missing} have no gradient, and the others are too few"
                 return NoResult(faulty, reason)
             passed = list(range(len(norms)))
+        if self.uses_records:
+            unusual = [i for i, each in records.items() if each.is_large or each.is_biased]
+            is_robust = f > 0 or self.choice is not None
+            return self._plan_mean({*missing, *faulty, *(unusual if is_robust else ())})
         kept, left = self.rule.keep(norms[passed])
         plan = self._plan([passed[index] for index in kept], left, gram)
         self._report(passed, missing, plan)
@@ -194,8 +207,9 @@ class ShardedRule:
             self.rule.load_state_dict(state)
 
     def _limited(self, squared_norms: Tensor, dtype: torch.dtype) -> Tensor:
-        """Let the rows count as infinite whose inner products could overflow, if the rule needs these."""
-        limit = largest_norm(dtype) ** 2 if self.rule.needs_gram else math.inf
+        """Let the rows count as infinite whose inner products could overflow, unless the rule is coordinate-wise."""
+        is_limited = self.rule.needs_gram or self.uses_records
+        limit = largest_norm(dtype) ** 2 if is_limited else math.inf
         return squared_norms.masked_fill(squared_norms > limit, math.inf)
 
     def overflows(self, workers: Collection[int]) -> list[int]:
@@ -209,41 +223,58 @@ class ShardedRule:
         previous: Tensor | None,
         exchange: AllToAll | None,
         step: int,
-    ) -> tuple[Tensor, Tensor]:
+        num_replicas: int,
+    ) -> list[Tensor]:
+        """Return the squared norms, the Gram matrix and the products of the records, summed over the shards."""
         rows: Rows = columns if previous is None else [*columns, previous]
+        num_shards = 1 if exchange is None else exchange.num_ranks
+        sample = columns[:, :: sample_stride(columns.shape[1], -(-SAMPLE_SIZE // num_shards))]
         measured = None
         if not columns.is_cpu:
-            measured = self._measure_at_once(columns, rows, exchange, step)
+            sample, measured = self._measure_at_once(columns, rows, sample, exchange, step)
         if measured is not None:
             norms, gram = measured
         else:
             norms = squared_row_norms(columns)
             reference = self._reference(self._limited(norms, columns.dtype))
             gram = row_gram(rows, reference) if self.rule.needs_gram else norms[:0]
+        # A replica keeps its indices if an epoch ends with fewer micro-batches.
+        per_replica = len(columns) // num_replicas
+        workers = [j * num_replicas + i for i in range(num_replicas) for j in range(per_replica)]
+        parts = [norms, gram, self.records.measure(sample, workers)]
         if exchange is None:
-            return norms, gram
+            return parts
         # Squares and products add up over shards, and all ranks get the same bits: so they decide alike without a vote.
         # NaN in any shard makes the sum NaN.
-        sums = exchange.all_reduce_sum(torch.cat([norms, gram.flatten()]), Purpose.GRADIENTS, step)
-        return sums[: len(norms)], sums[len(norms) :].view(gram.shape)
+        sums = exchange.all_reduce_sum(
+            torch.cat([x.flatten() for x in parts]), Purpose.GRADIENTS, step
+        )
+        return [
+            x.view_as(part)
+            for x, part in zip(sums.split([x.numel() for x in parts]), parts, strict=True)
+        ]
 
     def _measure_at_once(
-        self, columns: Tensor, rows: Rows, exchange: AllToAll | None, step: int
-    ) -> tuple[Tensor, Tensor] | None:
-        """Subtract the first row, which needs no norms on the host; ``None`` if it is an outlier, or any not finite."""
+        self, columns: Tensor, rows: Rows, sample: Tensor, exchange: AllToAll | None, step: int
+    ) -> tuple[Tensor, tuple[Tensor, Tensor] | None]:
+        """Read the sample with the squared norms and the Gram matrix, in one synchronization.
+
+        The first row is subtracted, which needs no norms on the host. If it is an outlier, or any row is not finite,
+        only the sample is returned.
+        """
         norms = torch.linalg.vector_norm(columns, dim=1)
         reference = 0 if self.rule.needs_gram and self.rule.centred else None
         gram = queue_gram(rows, reference) if self.rule.needs_gram else norms[:0]
         if exchange is None:
-            norms, gram = to_host([norms, gram])
+            norms, gram, sample = to_host([norms, gram, sample])
         else:
             # The same synchronization waits for the exchange of the columns.
-            norms, gram = exchange.read([norms, gram], Purpose.GRADIENTS, step)
+            norms, gram, sample = exchange.read([norms, gram, sample], Purpose.GRADIENTS, step)
         if not all_finite(norms):
-            return None
+            return sample, None
         if reference is not None and not is_central(gram, median_row(norms)):
-            return None
-        return norms.double().square(), gram
+            return sample, None
+        return sample, (norms.double().square(), gram)
 
     def _reference(self, norms: Tensor) -> int | None:
         if not self.rule.centred:
@@ -269,6 +300,13 @@ class ShardedRule:
             chosen.append(len(gram) - 1)  # the previous result is the last row
         matrix = self.rule.mixing(gram[chosen][:, chosen], num_byzantine)
         return MixingPlan(kept, num_byzantine, matrix)
+
+    def _plan_mean(self, left_out: Collection[int]) -> MixingPlan:
+        kept = [i for i in range(self.report.num_workers) if i not in left_out]
+        weights = torch.zeros(self.report.num_workers, dtype=torch.float64)
+        weights[kept] = 1 / len(kept)
+        self.report = replace(self.report, weights=weights)
+        return MixingPlan(kept, 0, None)
 
     def _report(self, passed: Sequence[int], missing: Sequence[int], plan: MixingPlan) -> None:
         found = self.rule.report
@@ -345,7 +383,10 @@ class ShardedRule:
 
     def state_dict(self) -> dict[str, Any]:
         """Return what the next step depends on; the same on all ranks."""
-        state: dict[str, Any] = {"rule": self.rule.state_dict()}
+        state: dict[str, Any] = {
+            "rule": self.rule.state_dict(),
+            "records": self.records.state_dict(),
+        }
         if self.previous is not None:
             state["previous"] = self.previous
         return state
@@ -354,6 +395,8 @@ class ShardedRule:
         """Restore :meth:`state_dict`."""
         self._load_rule(state["rule"])
         self.previous = state.get("previous")
+        if "records" in state:
+            self.records.load_state_dict(state["records"])
 
 
 def _classify_rows(norms: Tensor, absent: Sequence[int]) -> tuple[list[int], list[int]]:
