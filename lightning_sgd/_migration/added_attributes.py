@@ -67,7 +67,6 @@ from lightning_sgd.strategies import (
     GossipPGAStrategy,
     LocalSGDStrategy,
     OverlapLocalSGDStrategy,
-    StochasticSignStrategy,
 )
 from lightning_sgd.strategies._averaging.compensation import ScaledStep, ShorteningMeter
 from lightning_sgd.strategies._averaging.parameter_averaging import (
@@ -95,7 +94,6 @@ from lightning_sgd.strategies.byzantine.fault_log import FaultLog
 from lightning_sgd.strategies.byzantine.rule_choice import RuleChoice
 from lightning_sgd.strategies.stochastic_sign.compressors import DPSign
 from lightning_sgd.strategies.stochastic_sign.privacy_ledger import PrivacyLedger
-from lightning_sgd.strategies.stochastic_sign.zeroed_entries import ZeroedEntries
 
 Default: TypeAlias = Callable[[Any], object] | bool | float | str | None
 """A constant, or a function of the unpickled object. The rows above it have been applied."""
@@ -360,7 +358,6 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "_is_needed": lambda _: bool,
         "_num_fragments": 1,
     },
-    StochasticSignStrategy: {"_zeroed": lambda _: ZeroedEntries(None)},
     TrafficLog: {"payload": lambda _: Payload(nn.Module()), "pauses": lambda _: PauseTraffic()},
     UnwrappedStrategy: {
         "_base_class": lambda old: matching(old.accelerator, DDPStrategy),

@@ -105,6 +105,7 @@ MOVED: dict[str, object] = {
     "strategies._comm.round_means.PackedMean": PackedMean,
     "strategies._guards.blend_check.BlendCheck": SimpleNamespace,  # nothing reads it any more
     "strategies._weights.hook_edits.FollowedBuffers": FollowedBuffers,
+    "strategies.stochastic_sign.zeroed_entries.ZeroedEntries": SimpleNamespace,  # likewise unread
     # PrioritySampling could leave these subclasses in the checkpoints of 0.1.0.
     "sampling.loss_recorder.Overheard": Tensor,
     "sampling.loss_recorder.TrackedTensor": Tensor,

@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
-from torch import Tensor
+from torch import Tensor, nn
 
 from lightning_sgd._inputs.validation import (
     Words,
@@ -292,6 +292,9 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         return None if self.exchange is None or self.num_replicas == 1 else self.exchange.peers
 
     def _round_settings(self) -> RoundSettings:
+        tables = (
+            x for x in self._module.modules() if isinstance(x, nn.Embedding | nn.EmbeddingBag)
+        )
         return RoundSettings(
             peers=self._peers,
             shards=self._layout.inside if self._layout.is_sharded else None,
@@ -302,6 +305,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             start_sums=self.exchange.start_sums if self.exchange and self._peers else None,
             is_measured=self._is_measured,
             module=self._module if self.is_global_zero else None,
+            padded=tuple(x.weight for x in tables if x.padding_idx is not None),
         )
 
     def _make_rounds(self) -> Rounds:

@@ -12,6 +12,7 @@ from torch import Tensor
 from lightning_sgd._tensors.devices import chunks, to_host, upload
 from lightning_sgd.functional.distributed.block_layout import BLOCK, BlockLayout
 from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers, runs, subtract
+from lightning_sgd.functional.distributed.kept_zeros import kept_zeros, mark_, mark_unmoved_, marks
 from lightning_sgd.functional.distributed.quantization import ErrorFeedback, is_far, rotate
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.finite_means import FiniteMeans
@@ -95,6 +96,7 @@ class PackedMean(Mean):
         origin: The weights of ``flat`` at the start of the round, identical in all replicas.
         is_delayed: Whether to let go of ``flat``, and read the mean into new buffers.
         keeps: Whether the contents of ``flat`` must stay; if not, a delayed mean cannot fall back to them.
+        padded: The indices of the tensors whose zeros stay, unless a replica has moved one in their block.
         shards: The ranks of this replica if it is sharded, which must fall back together.
         on_host: Small tensors, and a function that gets them on the CPU without a further synchronization.
     """
@@ -110,6 +112,7 @@ class PackedMean(Mean):
         is_delayed: bool,
         is_finite: bool,
         keeps: bool,
+        padded: Sequence[int],
         shards: Collectives | None,
         on_host: tuple[list[Tensor], Callable[..., None]] | None,
     ) -> None:
@@ -121,6 +124,7 @@ class PackedMean(Mean):
         self.is_offset = self._wire.is_rotated and any(x.itemsize < 4 for x in flat.tensors)
         self._own = flat if keeps or not is_delayed else None
         self._feedback = feedback
+        self._padded = padded
         self._shards = shards
         self._on_host = on_host or ([], lambda: None)
         if self.is_offset:
@@ -144,10 +148,17 @@ class PackedMean(Mean):
                 is_finite=is_finite,
                 flag=flag,
             )
-            combine = partial(feedback.combine, i, now.dtype)
+            for j, start in self._padded_places(i, self._layouts[i]):
+                mark_unmoved_(packed.flatten(0, 1), start, flat.views[j], origin.views[j])
+            combine = partial(_combine, feedback, i, now.dtype, has_marks=bool(padded))
             pending.append(peers.start_packed(packed, combine, Purpose.ROUND, step))
         super().__init__(origin, partial(self._collect, peers, pending, step))
         self._packed: list[Tensor] = []
+
+    def _padded_places(self, buffer: int, layout: BlockLayout) -> list[tuple[int, int]]:
+        """Return the index of each padded tensor in a buffer, and where it begins in the blocks."""
+        places = zip(self._origin.members[buffer], layout.starts, strict=True)
+        return [(index, start) for index, start in places if index in self._padded]
 
     def _offset(self, flat: FlatBuffers, sign: int) -> None:
         """Add what parameters of 16 bits lack of the origin. Sent in few bits, it would drown small displacements."""
@@ -195,9 +206,20 @@ class PackedMean(Mean):
             super().write(out)
         for i, packed in enumerate(self._packed):
             layout = BlockLayout(out.sizes[i], self._wire.alignment)
+            places = self._padded_places(i, layout)
+            zeros = {j: kept_zeros(packed, start, self._origin.views[j]) for j, start in places}
             self._wire.add(
                 self._origin.buffers[i][HEADER:], packed, out.buffers[i][HEADER:], layout
             )
+            for j, is_kept in zeros.items():
+                out.views[j].masked_fill_(is_kept, 0)
+
+
+def _combine(
+    feedback: ErrorFeedback, index: int, dtype: torch.dtype, rows: Tensor, *, has_marks: bool
+) -> Tensor:
+    mean = feedback.combine(index, dtype, rows)
+    return mark_(mean, marks(rows).all(dim=0)) if has_marks else mean
 
 
 def places_of(params: Sequence[Tensor], flat: FlatBuffers) -> list[dict[Tensor, int]]:

@@ -47,7 +47,7 @@ from lightning_sgd.strategies._averaging.round_means import (
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._guards.few_bits_check import FewBitsCheck
 from lightning_sgd.strategies._guards.requirements import is_elementwise
-from lightning_sgd.strategies._weights.parameters import OptimizerParameters
+from lightning_sgd.strategies._weights.parameters import OptimizerParameters, positions
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,6 +63,7 @@ class RoundSettings:
         start_sums: Shares the measurements for the compensation of the learning rate; ``None`` on one replica.
         is_measured: Tells whether the compensation needs them.
         module: Names the parameters in warnings; ``None`` on ranks that give none.
+        padded: The embeddings with a padding row, whose zeros a round of few bits keeps.
     """
 
     peers: Peers | None = None
@@ -75,6 +76,7 @@ class RoundSettings:
     start_sums: StartSums | None = None
     is_measured: Callable[[], bool] = bool  # which returns False
     module: nn.Module | None = None
+    padded: Sequence[Tensor] = ()
 
     def make_meter(self) -> ShorteningMeter:
         """Create the meter of a round."""
@@ -249,8 +251,19 @@ class Round:
             if self._check is not None and fragment == 0:  # which has a part of every parameter
                 lr = self.replica.optimizer.param_groups[0].get("lr")
                 on_host = self._check.sample(flat, origin, lr), self._check.judge
+            padded = (
+                positions(self.settings.padded, self.tensors) if feedback.wire.is_rotated else []
+            )
             return PackedMean(
-                peers, feedback, flat, origin, step, shards=shards, on_host=on_host, **flags
+                peers,
+                feedback,
+                flat,
+                origin,
+                step,
+                padded=padded,
+                shards=shards,
+                on_host=on_host,
+                **flags,
             )
         if keeps:
             flat = flat.clone()

@@ -85,9 +85,6 @@ class UnwrappedStrategy(HasFindings, TrainerDDPStrategy, Family):
     _takes_shards: ClassVar[bool] = False
     """Whether a replica may be sharded by FSDP2."""
 
-    _trusts_first_rank: ClassVar[bool] = True
-    """Whether the other ranks may train on what rank 0 has computed from its data."""
-
     against_sync_batchnorm: ClassVar[str]
     """Why batch statistics must not be exchanged in the forward pass, and what to do instead."""
 
@@ -364,7 +361,7 @@ class UnwrappedStrategy(HasFindings, TrainerDDPStrategy, Family):
         self._repeat_initial_weights()
         step = self._phases
         step.join(Phase.GRADIENTS_READY, self._repeat_initial_weights)
-        if self._trusts_first_rank and not self.num_replica_steps:
+        if not self.num_replica_steps:
             step.join(Phase.GRADIENTS_READY, self._copy_first_buffers)
         if self.shared_stop is not None:  # of a finder's trial that has failed
             self.shared_stop.remove()

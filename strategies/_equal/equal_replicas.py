@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from enum import IntEnum
 from itertools import compress
-from typing import Any, Literal, TypeAlias
+from typing import Any, ClassVar, Literal, TypeAlias
 
 import torch
 import torch.distributed as dist
@@ -187,6 +187,7 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
 
     exchanged = "gradients"
     sends_messages = True
+    _statistics_rule: ClassVar[BufferRule] = "mean"
 
     def __init__(self, *, buffers: BufferRule, **settings: Any) -> None:
         super().__init__(**settings)
@@ -232,7 +233,7 @@ class EqualReplicasStrategy(UnwrappedStrategy, ABC):
         rule = self.buffer_rule
         buffers = FollowedBuffers(self._module, by_kind=rule == "auto")
         if rule == "auto":
-            rule = "mean" if self._trusts_first_rank else "median"
+            rule = self._statistics_rule
         params = list(self._module.parameters())
         return AgreedBuffers(self.exchange, buffers, rule, lambda: self.num_replica_steps, params)
 

@@ -17,7 +17,7 @@ from lightning_sgd.strategies._comm.collectives import Purpose
 from lightning_sgd.strategies._comm.replica_groups import ReplicaGroup
 from lightning_sgd.strategies._equal.equal_replicas import EqualReplicasStrategy
 from lightning_sgd.strategies._equal.gradient_replica import GradientReplica
-from lightning_sgd.strategies._weights.parameters import OptimizerParameters
+from lightning_sgd.strategies._weights.parameters import OptimizerParameters, copy_all_
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -43,7 +43,7 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
     against_sync_batchnorm = (
         "It lets a faulty rank reach the others. For small batches, use GroupNorm."
     )
-    _trusts_first_rank = False
+    _statistics_rule = "median"
 
     def __init__(self, *, workers: Workers, **settings: Any) -> None:
         super().__init__(**settings)
@@ -189,6 +189,13 @@ class GradientAggregationStrategy(EqualReplicasStrategy, ABC):
         return self._replicas
 
     # Training.
+
+    def _copy_first_buffers(self, *_: object) -> bool:
+        """Copy them if rank 0 has supplied the weights, from the first rank whose values are finite."""
+        if self.averaged_model is not None and self.initial_weights == "broadcast":
+            agreed = self.averaged_model.agree(self.averaged_model.copied_buffers())
+            copy_all_(list(agreed), list(agreed.values()))
+        return True
 
     def make_missing_loss(self) -> Tensor:
         """Return a loss without gradients in place of one that a batch does not have, and count it."""

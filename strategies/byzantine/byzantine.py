@@ -91,9 +91,9 @@ class ByzantineStrategy(GradientAggregationStrategy):
     each has sent even if up to ``num_byzantine`` of them lie, provided these are fewer than a third. That takes
     about n^(f + 1) digests per step; settings that need more than a million are rejected.
 
-    Cost per rank and step: as many bytes as a ring all-reduce, one pass over the gradients for norms, and for
-    some rules one for inner products; 2 + 1/n copies of the gradient in memory, where DDP has one, and one momentum per worker.
-    With ``gathered`` (n − 1)·4d bytes for d parameters, n/2 times as many, n passes, and n copies.
+    Cost per rank and step: as many bytes as a ring all-reduce, one pass over the gradients for norms, and for some
+    rules one for inner products; 2 + 1/n copies of the gradient in memory, where DDP has one, and one momentum per
+    worker. With ``gathered`` (n − 1)·4d bytes for d parameters, n/2 times as many, n passes, and n copies.
 
     Under any rule, a worker that is biased, or has too many non-finite or huge gradients, is named with its host.
 

@@ -140,7 +140,7 @@ class FaultLog:
         elif self._has_scaler and name in events.get("non-finite", ()):
             advice = " These may be overflows, which a run with `num_byzantine=0` would cure."
         elif name in events.get(BIASED, ()):
-            advice = " If its data only differs from the rest, shuffle it across the ranks: a robust rule leaves it out."
+            advice = " If its data only differs from the rest, shuffle all data: robust rules leave it out."
         return f"Check its data and hardware.{advice}"
 
     def latest(self) -> list[str]:

@@ -183,6 +183,13 @@ class SignVote:
                 plane[first : first + len(digit)] = digit
         return planes
 
+    def find_zeros(self, rows: Tensor) -> Tensor:
+        """Pack which coordinates are zero in all rows, of shape (k, d), into the words of all shards."""
+        zeros = rows.new_full((self.num_ranks * self.num_words,), -1, dtype=torch.int64)
+        for row in rows:
+            zeros &= self.draw(row[None], 1, torch.logical_not)[0]
+        return zeros
+
     def decide(
         self,
         digits: Sequence[Sequence[Tensor]],

@@ -25,6 +25,7 @@ from lightning_sgd._run.finding import Finding, with_caveat, with_details
 from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.flat_buffers import carry_over, spans
+from lightning_sgd.functional.distributed.sign_votes import unpack_signs
 from lightning_sgd.functional.distributed.stochastic_sign import common_widths, exceeds_noise
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Purpose
@@ -39,6 +40,7 @@ from lightning_sgd.strategies._equal.gradient_aggregation import (
 from lightning_sgd.strategies._equal.gradient_replica import GradientReplica
 from lightning_sgd.strategies._guards.reload_watch import ReloadWatch
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters
+from lightning_sgd.strategies.stochastic_sign.common_zeros import common_zeros
 from lightning_sgd.strategies.stochastic_sign.compressors import (
     DPSign,
     SignCompressor,
@@ -59,10 +61,12 @@ from lightning_sgd.strategies.stochastic_sign.requirements import (
 from lightning_sgd.strategies.stochastic_sign.sign_vote import FeedbackRule, SignVote, Ties
 from lightning_sgd.strategies.stochastic_sign.vote_weights import VoteWeights, Weighting
 from lightning_sgd.strategies.stochastic_sign.worker_hooks import MicroBatchClipping, RankHooks
-from lightning_sgd.strategies.stochastic_sign.zeroed_entries import ZeroedEntries
 
 FAULTY = 2**20
 """Factor of the number of broken gradients in the number that every rank sends to the others."""
+
+ZEROS = 2**40
+"""Is added to that number if the rank's gradients have a zero."""
 
 SAMPLE = 2**14
 """Coordinates on which flipped and certain signs are counted."""
@@ -89,10 +93,12 @@ class StochasticSignStrategy(GradientAggregationStrategy):
     follows :math:`c_m \leftarrow \beta c_m + q_m\,\mathrm{sgn}\,s`, per coordinate or averaged over the coordinates.
 
     Replicas stay bitwise identical. The optimizer receives s as its gradient: use SGD with a learning rate decaying to
-    zero. Clipping and ``on_before_optimizer_step`` act on each worker's gradient, before its signs are drawn.
+    zero. Clipping and ``on_before_optimizer_step`` act on each worker's gradient, before its signs are drawn. Except
+    under ``DPSign``, s is 0 where the gradients of all workers are.
 
     Cost per rank and step for d parameters on n ranks: :math:`\tfrac{d}{4}\tfrac{n-1}{n}` bytes, a 32nd of a ring
     all-reduce, in one message each way; about 6 ms per million parameters on a CPU, most of it for random numbers.
+    Zeros take up to as many bytes again.
     Error feedback stores 4d/n bytes per rank. Weights per coordinate store 4d bytes per rank, also in checkpoints, and
     send nothing; weights per worker send 8(n + 1) more bytes to each rank.
 
@@ -219,7 +225,6 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         self._has_warned = False
         self._found: dict[str, float] = {}
         self._logged_shares: dict[str, float] = {}
-        self._zeroed = ZeroedEntries(None)
 
     def describe(self) -> MessageLike:
         """Describe how gradients are compressed and aggregated."""
@@ -292,7 +297,6 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         self._has_warned = False
         self._found = {}
         self._logged_shares = {}
-        self._zeroed = ZeroedEntries(self.exchange)
         self._worker_hooks = self._make_worker_hooks()
         if self._private is not None:
             self._private.ledger.begin(self.exchange)
@@ -300,8 +304,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
     def _make_worker_hooks(self) -> RankHooks | MicroBatchClipping:
         if self.hooks_get_votes:
             return MicroBatchClipping(self._phases, self._trainer)
-        # Which entries are zero would reveal private data.
-        return RankHooks(self._phases, None if self.compressor.is_private else self._zeroed)
+        return RankHooks(self._phases)
 
     def take_over(self, replica: OptimizerParameters) -> None:
         """Check that the optimizer suits votes."""
@@ -389,13 +392,6 @@ class StochasticSignStrategy(GradientAggregationStrategy):
     def _combine(self, replica: GradientReplica, rows: Tensor) -> tuple[Tensor | None, list[bool]]:
         if (private := self._private) is not None:
             private.ledger.spend(private.privacy_cost, is_reported=self.local_rank == 0)
-        is_moving = self._zeroed.find_moving(rows[0], replica.num_steps)
-        result, used = self._vote(replica, rows)
-        if result is not None and is_moving is not None:
-            result.masked_fill_(~is_moving, 0)
-        return result, used
-
-    def _vote(self, replica: GradientReplica, rows: Tensor) -> tuple[Tensor | None, list[bool]]:
         vote = self._votes[replica.index]
         num_rows = len(rows)
         vote.fit(replica.gradients.numel, self.exchange, replica.num_steps)
@@ -428,21 +424,33 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         else:
             planes = vote.draw(usable, num_rows, draw)
         self._measure_signs(replica, usable)
-        # Order of collectives on all ranks: signs with sizes, masks of used parameters if they differ, outcomes.
+        # Which entries are zero would reveal private data.
+        zeros = None if self.compressor.is_private else vote.find_zeros(usable)
+        has_zeros = zeros is not None and bool(zeros.any())
+        # Order of collectives on all ranks: signs with sizes, masks of used parameters if they differ, zeros if all
+        # ranks have some, outcomes.
         digits, all_sizes, metadata = self._send(
-            replica, planes, sizes, num_rows, num_absent + FAULTY * num_faulty
+            replica,
+            planes,
+            sizes,
+            num_rows,
+            num_absent + FAULTY * num_faulty + (ZEROS if has_zeros else 0),
         )
         used = replica.gradients.used
         if self.exchange is not None:
             used = replica.used_by(self.exchange, metadata, lambda count: count > 0)
-        notes = [note for _, note in metadata]
+        notes = [note % ZEROS for _, note in metadata]
         num_votes = self._count_votes(notes, num_rows, replica.num_steps)
         if not num_votes:
             if self.exchange is not None:
                 self.exchange.read([], Purpose.GRADIENTS, replica.num_steps)
             widths.update(replica, all_sizes, self.compressor)
             return None, used
-        unused = self._unused(replica, vote, used)
+        is_zero = None
+        if zeros is not None and all(note >= ZEROS for _, note in metadata):
+            zeros = common_zeros(zeros, self.exchange, replica.num_steps)
+            is_zero = unpack_signs(zeros.view(torch.uint8), self.num_ranks * vote.shard_size)
+        unused = self._unused(replica, vote, used, is_zero)
         coins = self._generator(replica, "ties")
         has_voted = [not note for note in notes]
         if weights_rows:
@@ -457,7 +465,10 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         result = replica.gradients.rows[0]
         if not (vote.is_scaled or self.has_scaler or self._moves_gradients):
             result = result.view(torch.int8)[: len(result)]  # ±1 without a factor takes one byte
-        return vote.decode(outcome, result), used
+        vote.decode(outcome, result)
+        if is_zero is not None:
+            result.masked_fill_(is_zero[: len(result)], 0)
+        return result, used
 
     def _prepare_draws(
         self, replica: GradientReplica, rows: Tensor, widths: Tensor | None
@@ -543,12 +554,16 @@ class StochasticSignStrategy(GradientAggregationStrategy):
             )
         return num_votes
 
-    def _unused(self, replica: GradientReplica, vote: SignVote, used: list[bool]) -> Tensor | None:
+    def _unused(
+        self, replica: GradientReplica, vote: SignVote, used: list[bool], is_zero: Tensor | None
+    ) -> Tensor | None:
         """Return which coordinates of this rank's shard no rank has a gradient of, if there are any."""
-        if all(used) or not (self.error_feedback or vote.weights):
+        if (all(used) and is_zero is None) or not (self.error_feedback or vote.weights):
             return None
         gradients = replica.gradients
         unused = gradients.rows.new_zeros(vote.shard_size, dtype=torch.bool)
+        if is_zero is not None:
+            unused |= is_zero.view(self.num_ranks, -1)[vote.rank]
         end = -vote.rank * vote.shard_size
         for view, is_used in zip(gradients.views(gradients.rows[0]), used, strict=True):
             begin, end = end, end + view.numel()
@@ -640,14 +655,12 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         return {
             "votes": votes,
             "widths": [widths.values for widths in self._widths],
-            "is_masked": self._zeroed.is_masked,
             "privacy": None if self._private is None else self._private.ledger.state_dict(),
         }
 
     def load_shared_state(self, state: dict[str, Any]) -> None:
         """Restore the vote state, on any number of ranks."""
         device = self.root_device
-        self._zeroed.is_masked = state.get("is_masked", False) and not self.compressor.is_private
         for vote, saved in zip(self._votes, state.get("votes", []), strict=False):
             vote.load_state_dict(saved, device)
         for index, widths in enumerate(state.get("widths", [])):

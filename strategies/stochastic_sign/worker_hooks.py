@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import nullcontext
 
 import torch
 from lightning.pytorch import Trainer
@@ -13,28 +12,20 @@ from lightning_sgd._lightning.plugins import CLIPPING_HOOK, unscales_itself
 from lightning_sgd.strategies._core.step import Step
 from lightning_sgd.strategies._equal.gradient_replica import GradientReplica
 from lightning_sgd.strategies._guards.gradient_hooks import user_hooks
-from lightning_sgd.strategies.stochastic_sign.zeroed_entries import ZeroedEntries
 
 
 class RankHooks:
-    """Runs ``on_before_optimizer_step`` and the clipping before the vote, where a rank is one worker.
+    """Runs ``on_before_optimizer_step`` and the clipping before the vote, where a rank is one worker."""
 
-    Args:
-        zeroed: Watches the hooks for masks, if these may be exchanged.
-    """
-
-    def __init__(self, step: Step, zeroed: ZeroedEntries | None) -> None:
+    def __init__(self, step: Step) -> None:
         self._step = step
-        self._zeroed = zeroed
 
     def run(self, replica: GradientReplica, factor: float) -> float:
         """Call the hooks on the gradient times ``factor``, and return the part of it that is still to be applied."""
         if not unscales_itself(replica.optimizer):  # else hooks expect scaled gradients
             _multiply_gradients(replica, factor)
             factor = 1.0
-        zeroed = self._zeroed if self._step.has_hooks else None
-        with nullcontext() if zeroed is None else zeroed.watch(replica.tensors, replica.num_steps):
-            self._step.run_hooks_early(replica.optimizer)
+        self._step.run_hooks_early(replica.optimizer)
         return factor
 
 

@@ -1,6 +1,6 @@
 """Decide which steps to skip, and when skipping would hide a divergence.
 
-Child (2021) skips a step whose gradient norm exceeds a fixed threshold. A threshold that followed the recent norms would
+Child (2021) skips a step whose gradient norm exceeds a fixed threshold. One that followed the recent norms would
 skip every batch of a rare class, whose gradient stays large until it is learned.
 """
 
