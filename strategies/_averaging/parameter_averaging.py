@@ -305,7 +305,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             start_sums=self.exchange.start_sums if self.exchange and self._peers else None,
             is_measured=self._is_measured,
             module=self._module if self.is_global_zero else None,
-            padded=tuple(x.weight for x in tables if x.padding_idx is not None),
+            padded=[p for x in tables if x.padding_idx is not None for p in x.parameters()],
         )
 
     def _make_rounds(self) -> Rounds:

@@ -14,19 +14,19 @@ from lightning_sgd.strategies._comm.collectives import Purpose
 
 
 def common_zeros(zeros: Tensor, exchange: AllToAll | None, step: int) -> Tensor:
-    """Return the bits that are set in the words of all ranks; a collective.
+    """Return which bits are set in the words of all ranks, as booleans; a collective.
 
     Two flags for each word of 64 bits settle most of them, such as the unused rows of an embedding.
     """
-    if exchange is None:
-        return zeros
-    flags = _and_over_ranks(pack_signs(torch.stack([zeros != 0, zeros == -1])), exchange, step)
-    has_some, has_all = unpack_signs(flags, len(zeros))
-    common = -has_all.long()
-    mixed = (has_some & ~has_all).nonzero().flatten()
-    if len(mixed):
-        common[mixed] = _and_over_ranks(zeros[mixed], exchange, step)
-    return common
+    common = zeros
+    if exchange is not None:
+        flags = pack_signs(torch.stack([zeros != 0, zeros == -1]))
+        has_some, has_all = unpack_signs(_and_over_ranks(flags, exchange, step), len(zeros))
+        common = -has_all.long()
+        mixed = (has_some & ~has_all).nonzero().flatten()
+        if len(mixed):
+            common[mixed] = _and_over_ranks(zeros[mixed], exchange, step)
+    return unpack_signs(common.view(torch.uint8), 64 * len(zeros))
 
 
 def _and_over_ranks(bits: Tensor, exchange: AllToAll, step: int) -> Tensor:

@@ -25,7 +25,6 @@ from lightning_sgd._run.finding import Finding, with_caveat, with_details
 from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd._tensors.devices import upload
 from lightning_sgd.functional.distributed.flat_buffers import carry_over, spans
-from lightning_sgd.functional.distributed.sign_votes import unpack_signs
 from lightning_sgd.functional.distributed.stochastic_sign import common_widths, exceeds_noise
 from lightning_sgd.strategies._comm.all_to_all import AllToAll
 from lightning_sgd.strategies._comm.collectives import Purpose
@@ -392,6 +391,9 @@ class StochasticSignStrategy(GradientAggregationStrategy):
     def _combine(self, replica: GradientReplica, rows: Tensor) -> tuple[Tensor | None, list[bool]]:
         if (private := self._private) is not None:
             private.ledger.spend(private.privacy_cost, is_reported=self.local_rank == 0)
+        return self._vote(replica, rows)
+
+    def _vote(self, replica: GradientReplica, rows: Tensor) -> tuple[Tensor | None, list[bool]]:
         vote = self._votes[replica.index]
         num_rows = len(rows)
         vote.fit(replica.gradients.numel, self.exchange, replica.num_steps)
@@ -446,10 +448,13 @@ class StochasticSignStrategy(GradientAggregationStrategy):
                 self.exchange.read([], Purpose.GRADIENTS, replica.num_steps)
             widths.update(replica, all_sizes, self.compressor)
             return None, used
-        is_zero = None
-        if zeros is not None and all(note >= ZEROS for _, note in metadata):
-            zeros = common_zeros(zeros, self.exchange, replica.num_steps)
-            is_zero = unpack_signs(zeros.view(torch.uint8), self.num_ranks * vote.shard_size)
+        # Without a zero on some rank, nothing more is sent.
+        all_have_zeros = all(note >= ZEROS for _, note in metadata)
+        is_zero = (
+            common_zeros(zeros, self.exchange, replica.num_steps)
+            if all_have_zeros and zeros is not None
+            else None
+        )
         unused = self._unused(replica, vote, used, is_zero)
         coins = self._generator(replica, "ties")
         has_voted = [not note for note in notes]
@@ -466,9 +471,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         if not (vote.is_scaled or self.has_scaler or self._moves_gradients):
             result = result.view(torch.int8)[: len(result)]  # ±1 without a factor takes one byte
         vote.decode(outcome, result)
-        if is_zero is not None:
-            result.masked_fill_(is_zero[: len(result)], 0)
-        return result, used
+        return result if is_zero is None else result.masked_fill_(is_zero[: len(result)], 0), used
 
     def _prepare_draws(
         self, replica: GradientReplica, rows: Tensor, widths: Tensor | None

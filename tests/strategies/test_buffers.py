@@ -297,6 +297,7 @@ def work(folder, rank):
         for name, strategy in TOLERANT.items():
             found[name, "not finite"] = run(strategy, NotFinite, 9)
             found[name, "named"] = run(strategy, Named, 9)
+        found["verified"] = run(partial(TOLERANT["byzantine"], initial_weights="verify"), Kinds, 9)
         found["warm-up"] = run(partial(local, warmup_steps=5), Kinds, 9)
         found["paired"] = run(int2, Paired)
         saver = ModelCheckpoint(folder / "swapped", "last")
@@ -395,8 +396,9 @@ class TestOnFourRanks:
             (("sharded", "kinds"), [1, 2, 3, 4, 5, 6, 7, 8, 9]),
             (("overlap", "kinds"), [1]),
             (("hogwild", "kinds"), [1]),
-            (("byzantine", "kinds"), []),
-            (("sign", "kinds"), []),
+            (("byzantine", "kinds"), [1]),
+            (("sign", "kinds"), [1]),
+            ("verified", []),
             ("warm-up", [1, 2, 3, 4, 5, 7, 9]),
         ],
     )
@@ -420,8 +422,11 @@ class TestOnFourRanks:
     @pytest.mark.parametrize("fault", ["not finite", "named"])
     def test_no_buffer_comes_from_a_faulty_rank(self, ranks, name, fault):
         for found in (each[name, fault]["final"] for each in ranks):
-            assert found["keys"][:-1].equal(keys_of(1, 9)[:-1])
-            assert found["pointer"] == 2 * 9
+            # In the first step, only values that are not finite show a fault.
+            first = 1 if fault == "not finite" and name != "hogwild" else 0
+            assert found["keys"][0].equal(keys_of(first, 1)[0])
+            assert found["keys"][1:-1].equal(keys_of(1, 9)[1:-1])
+            assert found["pointer"] == 1 + first + 2 * 8
 
     @pytest.mark.parametrize("name", OUTER)
     def test_batch_statistics_fit_the_weights_after_an_outer_step(self, ranks, name):

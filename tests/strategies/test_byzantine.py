@@ -91,7 +91,7 @@ def test_bytes_are_counted(tmp_path):
               max_epochs=1, log_every_n_steps=1, limit_val_batches=0)  # fmt: skip
     num_weights = flat(Classifier()).numel()
     shard = -(-num_weights // 4)
-    by_hand = 3 * (2 * 4 * shard + 8 * (4 + 16) + 5 * 8)
+    by_hand = 3 * (2 * 4 * shard + 8 * (4 + 16 + 16) + 5 * 8)
     metrics = run.ranks[0]["metrics"][-1]
     assert metrics["comm/bytes_per_step"] == by_hand
     assert by_hand < 1.2 * all_reduce_traffic(4 * num_weights, 4)[0]  # of 1226 weights

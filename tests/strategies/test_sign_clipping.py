@@ -18,7 +18,6 @@ from torch.utils.data import DataLoader
 
 from lightning_sgd import DPSign, Sign, StochasticSignStrategy
 from lightning_sgd.strategies._checkpoints.contents import KEY
-from lightning_sgd.strategies.stochastic_sign.zeroed_entries import ZeroedEntries
 
 ROWS = torch.tensor([[3.0, -4.0], [0.3, -0.4], [6.0, -8.0]])
 BY_NORM = torch.tensor([[0.6, -0.8], [0.3, -0.4], [0.6, -0.8]])
@@ -100,27 +99,6 @@ def test_a_weight_whose_gradient_a_hook_sets_to_zero_stays(tmp_path):
     running = trainer(tmp_path, strategy=StochasticSignStrategy("sign"), max_epochs=1)
     running.fit(module, DataLoader(range(3)))
     assert module.weight.tolist() == [0, 3]
-
-
-@pytest.mark.parametrize("gradient", [[1e4, 1e-44], [math.inf, 1.0]])
-def test_zeros_that_clipping_leaves_are_no_mask(gradient):
-    weight = torch.nn.Parameter(torch.zeros(2))
-    weight.grad = torch.tensor(gradient)
-    zeroed = ZeroedEntries(None)
-    with zeroed.watch([weight], 0):
-        torch.nn.utils.clip_grad_norm_(weight, 1.0)
-    assert weight.grad[1] == 0
-    assert not zeroed.is_masked
-
-
-@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32])
-def test_a_mask_on_small_gradients_is_noticed(dtype):
-    weight = torch.nn.Parameter(torch.zeros(2, dtype=dtype))
-    weight.grad = torch.full_like(weight, 1e-4)
-    zeroed = ZeroedEntries(None)
-    with zeroed.watch([weight], 0):
-        weight.grad[0] = 0
-    assert zeroed.find_moving(weight.grad, 0).tolist() == [False, True]
 
 
 def test_a_hook_that_gets_the_signs_of_micro_batches_warns(tmp_path):

@@ -139,7 +139,8 @@ class WorkerRecords:
             norm = norms[row]
             is_far = norm > far > 0
             record.is_large = is_far and (record.is_large or record.load + norm / huge > 1)
-            record.is_new = is_far and norm - self.beta * record.norm > (1 - self.beta) * far
+            retained = 1.001 * self.beta * record.norm  # with a margin for rounding
+            record.is_new = is_far and norm - retained > (1 - self.beta) * far
             # Of two workers that differ, either may be the faulty one.
             record.load += LOAD if record.is_new and len(records) > 2 else -1 / HORIZON
             record.load = min(max(record.load, 0.0), 2.0)

@@ -6,16 +6,13 @@ import math
 import random
 from functools import cache
 
-import numpy as np
 import pytest
 import torch
-from scipy.spatial.distance import cdist
 from scipy.stats import binom
 
 from lightning_sgd.functional.robust.rejections import (
     RejectionTally,
     concentrated,
-    deviations,
     rejected,
     stand_out,
 )
@@ -87,19 +84,6 @@ def test_one_step_accuses_nobody_and_what_happens_to_all_is_not_unusual():
     assert stand_out([30, 30, 30, 40], 40) == [3]
 
 
-def test_the_worker_that_is_always_the_farthest_is_found_after_some_steps():
-    tally, found = RejectionTally(horizon=3), []
-    for _ in range(6):
-        tally.add_distances([1.0, 1.2, 0.9, 1.9])
-        found.append(tally.far_away())
-    # The mean share is 1; with n = 4 it has the deviation √(5/36k) around 1/2, and the probability 0.01/4 lies at 2.81.
-    assert found == [{}, {}, {}, {}, {3: 1.0}, {3: 1.0}]
-    tally = RejectionTally(horizon=3)
-    for _ in range(50):
-        tally.add_distances([1.0, 1.0, 1.0, 1.0])
-    assert tally.far_away() == {}
-
-
 def test_another_number_of_workers_begins_anew():
     tally = RejectionTally(horizon=3)
     tally.add([1.0, 0.0])
@@ -141,29 +125,3 @@ def test_many_events_name_only_large_differences():
     assert concentrated([10, 10, 100, 10]) == [2]
     assert concentrated([50, 0, 50, 0]) == [0, 2]
     assert concentrated([50, 50, 50, 0]) == []
-
-
-def test_deviations_are_those_of_scipys_distances():
-    rng, kept, totals = np.random.default_rng(0), [0, 1, 3, 4, 5, 6], np.zeros(2)
-    for _ in range(50):
-        rows = (1 + rng.normal(size=(7, 6))) * rng.choice([1, 1, 1, 1, -1, 5], size=(7, 1))
-        rows[2] = NAN
-        shifted = torch.tensor(rows - rows[0])
-        got = deviations(shifted @ shifted.T, np.linalg.norm(rows, axis=1).tolist(), kept)
-        distances = cdist(rows[kept], rows[kept])
-        cosines = 1 - cdist(rows[kept], rows[kept], "cosine")
-        typical = [np.median(np.delete(distances[i], i)) for i in range(6)]
-        expected = np.zeros((2, 7))
-        for i, worker in enumerate(kept):
-            rest = np.delete(np.delete(cosines, i, 0), i, 1)[np.triu_indices(5, 1)]
-            expected[0, worker] = typical[i] > 2 * sorted(typical)[2]
-            expected[1, worker] = np.delete(cosines[i], i).mean() < -0.1 < 0.1 < rest.mean()
-        assert list(got.values()) == expected.tolist()
-        totals += expected.sum(axis=1)
-    assert totals.min() > 10
-
-
-def test_one_outlier_in_a_momentum_is_not_frequent():
-    tally = RejectionTally(50, 50, [0, 0, 25, 0])
-    assert (tally.frequent(0.03, beta=0.0), tally.frequent(0.03, beta=0.9)) == ([2], [])
-    assert RejectionTally(50, 600, [30, 90, 30, 30]).frequent(0.03, beta=0.0) == []

@@ -1,10 +1,12 @@
-"""Who is named for non-finite, huge or deviating gradients. The workers are the micro-batches of one device."""
+"""Who is named for non-finite, huge or biased gradients. The workers are the micro-batches of one device."""
 
 from __future__ import annotations
 
 import logging
 import math
+import re
 import warnings
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -122,7 +124,7 @@ ORDINARY = {
     "a spike of all workers": (lambda t, w, _: 1e6 if t % 5 == 4 else 1, {}),
     "hard batches after a fit": (lambda t, w, _: 1 if t < 3 or (w, t % 3) == (2, 0) else 1e-4, {}),
     "others without a gradient": (lambda t, w, _: 1 if t % 2 == 0 or w == 2 else 0, {}),
-    "a larger loss": (lambda t, w, _: 20 if w == 2 else 1, {}),
+    "a larger loss": (lambda t, w, _: 2.5 if w == 2 else 1, {}),
     "one spike in a momentum": (lambda t, w, _: 1e9 if (t, w) == (3, 2) else 1, {"worker_momentum": 0.9}),
     "a high initial scale": (lambda t, w, s: NAN if s > 2 * (1 + w) else 1, {"scaler": {"init_scale": 2.0**20}}),
     "the same worker overflows first": (lambda t, w, s: NAN if w == 2 and s > 2**12 else 1, {"scaler": GROWS}),
@@ -193,43 +195,65 @@ def test_a_scale_that_falls_for_ever_warns(fit):
 
 
 def test_the_evidence_resumes_exactly(fit, tmp_path):
-    def run(**settings):
-        callbacks = [Save(), monitor := ByzantineMonitor()]
-        made = fit(factor, scaler={"init_scale": 2.0**16}, callbacks=callbacks, **settings)
-        return made, monitor.state_dict()["deviations"]
-
     def factor(step, worker, _):
         return {1: 5.0, 2: NAN}.get(worker, 1.0)
 
-    (whole, counts), (resumed, later) = run(), run(resume=tmp_path / "5.ckpt")
+    settings = {"scaler": {"init_scale": 2.0**16}, "callbacks": [Save()]}
+    whole = fit(factor, **settings)
+    resumed = fit(factor, resume=tmp_path / "5.ckpt", **settings)
     assert torch.equal(resumed.weight, whole.weight)
-    assert (resumed.scale, later) == (whole.scale, counts)
+    assert resumed.scale == whole.scale
     assert "micro-batch 2 was non-finite in 30 steps, first in step 0" in resumed.said
 
 
+@pytest.mark.parametrize("beta", [0.0, 0.5])
+@pytest.mark.parametrize("value", [-1.0, 8.0])
+def test_a_record_resumes_exactly(fit, tmp_path, value, beta):
+    run = partial(fit, of_worker_2(value), num_byzantine="auto", worker_momentum=beta)
+    whole = run(callbacks=[Save()])
+    resumed = run(callbacks=[Save()], resume=tmp_path / "5.ckpt")
+    assert torch.equal(resumed.weight, whole.weight)
+    record = re.search(
+        r"micro-batch 2 was (huge|biased) in \d+ steps, first in step \d+", whole.said
+    )
+    assert record[0] in resumed.said
+
+
+@pytest.mark.parametrize(("value", "kind"), [(-1.0, "biased"), (20.0, "huge")])
+def test_the_default_leaves_out_the_worker_that_it_names(fit, value, kind):
+    run = fit(of_worker_2(value), num_byzantine="auto")
+    first = int(
+        re.search(rf"micro-batch 2 was {kind} in \d+ steps, first in step (\d+)", run.said)[1]
+    )
+    factors = torch.tensor([1, 1, value, 1])[:, None]
+    before = -LR * (factors * ROWS[:first]).mean(dim=1).sum(dim=0)
+    assert 0 < first < 10
+    torch.testing.assert_close(run.weight, before + by_hand(lambda t: [0, 1, 3] * (t >= first)))
+    assert run.warned.count(ACCUSES) == 1
+
+
 def test_another_host_does_not_inherit_the_faults():
-    first, second = (FaultLog(0, 0.0, ["a", "b", host, "d"]) for host in ("c", "new"))
+    first, second = (FaultLog(0, ["a", "b", host, "d"]) for host in ("c", "new"))
     rows = torch.ones(8, 3).index_fill_(0, torch.tensor([4, 5]), NAN)  # two workers per replica
     for step in range(4):
         (rule := ShardedRule(Mean())).decide(rows, [0], None, None, step)
-        for optimizer in range(2):
-            first.note(rule.report, optimizer, ())
+        for _ in range(2):  # optimizers
+            first.note(rule.report, ())
     second.evidence = first.evidence
     assert first.suspects() == {2: "non-finite in 4 steps, first in step 0"}
     assert [(x.code, x.values) for x in first.findings()] == [("faulty_workers", {"workers": [2]})]
     assert (second.suspects(), second.findings()) == ({}, [])
 
 
+@pytest.mark.parametrize("rule", ["auto", "median"])
 @pytest.mark.parametrize(
-    ("factor", "found"),
-    [(of_worker_2(8.0, every=5), "far from the others in 20 %"), (of_worker_2(-1.0), "opposed to")],
+    ("factor", "found"), [(of_worker_2(8.0, every=5), "huge"), (of_worker_2(-1.0), "biased")]
 )
-def test_the_monitor_judges_where_the_rule_rejects_nothing(fit, factor, found):
-    run = fit(factor, 50, callbacks=[ByzantineMonitor()])
-    for text in (run.warned, run.said):
-        assert f"micro-batch 2 was {found}" in text
-        assert "With `num_byzantine=0` it was not excluded" in text
-    assert torch.equal(run.weight, fit(factor, 50).weight)
+def test_records_name_a_worker_where_the_rule_rejects_nothing(fit, factor, found, rule):
+    run = fit(factor, 60, aggregator=rule, callbacks=[monitor := ByzantineMonitor()])
+    assert f"micro-batch 2 was {found}" in run.warned
+    assert [(x.code, x.values) for x in monitor.findings] == [("faulty_workers", {"workers": [2]})]
+    assert torch.equal(run.weight, fit(factor, 60, aggregator=rule).weight)
 
 
 @pytest.mark.parametrize(
@@ -237,13 +261,14 @@ def test_the_monitor_judges_where_the_rule_rejects_nothing(fit, factor, found):
     [
         ({}, "no worker stands out in the 30 steps compared."),
         ({"steps": 10}, "the workers cannot be judged"),
-        ({"worker_momentum": 0.99}, "the workers cannot be judged"),
-        ({"aggregator": "mean"}, "the workers cannot be judged"),  # few measurements
+        ({"worker_momentum": 0.99}, "no worker stands out"),
+        ({"aggregator": "mean"}, "no worker stands out"),
         ({"workers": 2}, "distances cannot single out a worker"),
     ],
 )
 def test_the_monitor_clears_workers_only_if_it_could_have_named_one(fit, settings, verdict):
     run = fit(lambda *_: 1.0, callbacks=[monitor := ByzantineMonitor()], **settings)
     assert f"ByzantineMonitor: {verdict}" in run.said
-    expected = ("info", "workers_inconclusive") if settings else ("ok", "no_faulty_worker")
+    is_clear = verdict.startswith("no worker")
+    expected = ("ok", "no_faulty_worker") if is_clear else ("info", "workers_inconclusive")
     assert [(each.severity, each.code) for each in monitor.findings] == [expected]

@@ -73,16 +73,16 @@ def chosen(num_ranks, *args, checkpoint=None, **settings):
 @pytest.mark.parametrize(
     ("num_ranks", "settings", "expected"),
     [
-        (2, {}, ("SpectralFilter", 0)),
-        (3, {}, ("CenteredClipping", 1)),
-        (8, {}, ("CenteredClipping", 1)),
-        (9, {}, ("CenteredClipping", 2)),
-        (64, {}, ("CenteredClipping", 15)),
-        (64, {"ranks_per_replica": 8}, ("CenteredClipping", 1)),
-        (3, {"exchange": "gathered"}, ("SpectralFilter", 0)),
-        (64, {"exchange": "gathered"}, ("CenteredClipping", 1)),
-        (9, {"num_byzantine": 3}, ("CenteredClipping", 3)),
-        (9, {"num_byzantine": 0}, ("SpectralFilter", 0)),
+        (2, {}, ("Mean", 0)),
+        (3, {}, ("Mean", 1)),
+        (8, {}, ("Mean", 1)),
+        (9, {}, ("Mean", 2)),
+        (64, {}, ("Mean", 15)),
+        (64, {"ranks_per_replica": 8}, ("Mean", 1)),
+        (3, {"exchange": "gathered"}, ("Mean", 0)),
+        (64, {"exchange": "gathered"}, ("Mean", 1)),
+        (9, {"num_byzantine": 3}, ("Mean", 3)),
+        (9, {"num_byzantine": 0}, ("Mean", 0)),
         (9, {"aggregator": "filter"}, ("SpectralFilter", 2)),
         (
             9,
@@ -99,16 +99,20 @@ def test_the_rule_follows_the_workers(num_ranks, settings, expected):
 
 
 @pytest.mark.stored
-def test_a_checkpoint_of_the_last_release_keeps_its_rule(root):
-    def released(name):
-        file = root / "tests" / "checkpoints" / "efd5bfb9" / f"{name}-defaults" / "middle.ckpt"
+def test_a_checkpoint_of_a_release_keeps_its_rule(root):
+    def released(name, release="efd5bfb9"):
+        file = root / "tests" / "checkpoints" / release / f"{name}-defaults" / "middle.ckpt"
         return torch.load(file, weights_only=True)
 
     resumed = partial(chosen, 4, checkpoint=released("byzantine"))
     assert resumed() == ("SpectralFilter", 0)
     assert resumed(num_byzantine=1) == ("SpectralFilter", 1)
     assert resumed(TrimmedMean(1)) == ("TrimmedMean", 1)
-    assert chosen(4, checkpoint=released("local_sgd")) == ("CenteredClipping", 1)
+    assert chosen(4, checkpoint=released("local_sgd")) == ("Mean", 1)
+    clipping = released("byzantine", "342d4a18")
+    assert chosen(4, checkpoint=clipping) == ("CenteredClipping", 1)
+    assert chosen(2, checkpoint=clipping) == ("SpectralFilter", 0)
+    assert chosen(4, "record", checkpoint=clipping) == ("Mean", 1)
 
 
 def test_a_resumed_run_keeps_the_saved_rule_and_saves_it_again(total_step, tmp_path):
@@ -137,19 +141,21 @@ def test_the_default_resumes_with_the_rule_for_its_number_of_workers(
     saver = ModelCheckpoint(tmp_path, "{epoch}")
     first = total_step([1] * before, callbacks=[saver], enable_checkpointing=True)
     found = total_step([1] * after, resume=tmp_path / "epoch=0.ckpt", max_epochs=2)
-    expected = ROWS[:2].mean(0) if after == 2 else clipped_mean(ROWS[:4])
-    torch.testing.assert_close(found - first, expected)
+    torch.testing.assert_close(found - first, ROWS[:after].mean(0))
 
 
-@pytest.mark.parametrize("num_workers", [3, 4, 5, 12])
-@pytest.mark.parametrize("fault", [1.0, -10.0, 90.0])
-def test_the_default_step_is_the_clipped_mean(total_step, num_workers, fault):
-    factors = [1.0] * (num_workers - 1) + [fault]
-    rows = torch.tensor(factors)[:, None] * ROWS[:num_workers]
-    torch.testing.assert_close(total_step(factors), clipped_mean(rows))
+@pytest.mark.parametrize("num_workers", [2, 3, 4, 5, 12])
+@pytest.mark.parametrize("factor", [1.0, -10.0, 30.0, 1e3, -1e300])
+@pytest.mark.filterwarnings(r"ignore:The gradients of workers \[1\] are not finite")
+def test_the_first_default_step_is_the_mean_without_a_huge_gradient(
+    total_step, num_workers, factor
+):
+    factors = torch.tensor([1.0] * (num_workers - 1) + [factor], dtype=torch.float64)
+    rows = (factors[:, None] * ROWS[:num_workers])[factors.abs() < 100]
+    torch.testing.assert_close(total_step(factors), rows.mean(0))
 
 
-def test_the_default_rule_keeps_no_vector():
+def test_clipping_from_the_medoid_keeps_no_vector():
     rule = CenteredClipping(1, start="medoid")
     torch.testing.assert_close(rule(ROWS), clipped_mean(ROWS))
     assert rule.state_dict() == {}
@@ -158,7 +164,7 @@ def test_the_default_rule_keeps_no_vector():
 def test_too_few_gradients_for_a_fault_are_averaged(total_step):
     # Lightning divides by all four micro-batches, also in the incomplete group.
     incomplete = total_step([1] * 6, 4)
-    torch.testing.assert_close(incomplete, clipped_mean(ROWS[:4]) + ROWS[4:6].sum(0) / 4)
+    torch.testing.assert_close(incomplete, ROWS[:4].mean(0) + ROWS[4:6].sum(0) / 4)
     torch.testing.assert_close(total_step([1, None, None, 1]), ROWS[[0, 3]].mean(0))
     with pytest.warns(UserWarning, match=r"workers \[0, 2\] are not finite"):
         torch.testing.assert_close(total_step([math.nan, 1, math.inf]), ROWS[1])
@@ -167,7 +173,7 @@ def test_too_few_gradients_for_a_fault_are_averaged(total_step):
 def test_the_rule_follows_a_schedule_of_micro_batches(total_step):
     schedule = GradientAccumulationScheduler({0: 1, 1: 3})
     found = total_step([1] * 3, 1, max_epochs=2, callbacks=[schedule])
-    torch.testing.assert_close(found, ROWS[:3].sum(0) + clipped_mean(ROWS[:3]))
+    torch.testing.assert_close(found, ROWS[:3].sum(0) + ROWS[:3].mean(0))
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf])

@@ -156,7 +156,8 @@ def test_as_many_bytes_as_a_ring_all_reduce(tmp_path, name, num_ranks):
     ring, _ = all_reduce_traffic(4 * d, num_ranks)
     for num_bytes in run_ranks(work, num_ranks, tmp_path):
         shard = -(-d // num_ranks)
-        small = num_ranks * (num_ranks + 1) if name == "filter" else num_ranks
+        # The norms, four products of the records, and the Gram matrix.
+        small = num_ranks * (5 + num_ranks) if name == "filter" else 5 * num_ranks
         letters = 5 * 8
         by_hand = (num_ranks - 1) * (2 * 4 * shard + 8 * small + letters)
         assert num_bytes == by_hand

@@ -146,6 +146,7 @@ def test_the_mean_fails_under_attack(tmp_path, name):
 
 
 @pytest.mark.full_matrix
+@pytest.mark.filterwarnings("ignore:The gradient of micro-batch (4[89]|5[0-9]|6[0-3]) ")
 def test_64_workers_on_one_device(tmp_path):
     # A quarter of the micro-batches of every step sends five times the mean of the others, backwards.
     def reached(rule, folder):

@@ -52,6 +52,7 @@ def test_momentum_of_workers_follows_a_loop_in_double_precision(tmp_path):
         (4, {"aggregator": "filter(mode='hard')", "num_byzantine": 1, "audit_every": 2}),
     ],
 )
+@pytest.mark.filterwarnings("ignore:The gradient of rank 3")  # which attacks
 def test_momenta_centres_and_draws_resume_exactly(tmp_path, num_ranks, settings):
     def fit(name, resume=None):
         folder = tmp_path / name
@@ -120,7 +121,7 @@ def test_momenta_begin_anew_on_another_number_of_ranks_but_centres_go_on(tmp_pat
                 state["previous"][:num_weights].cpu(),
                 content["shared"]["rules"][0]["previous"][:num_weights],
             )
-            assert trainer.strategy.own_state() == {"momenta": {}}
+            assert trainer.strategy.own_state()["momenta"] == {}
 
     silent = Silent(
         "The checkpoint was saved on 4 ranks, but this run has 3: every rank starts from the shared",
