@@ -97,10 +97,10 @@ class Text(LightningModule):
 
 
 def texts():
-    """Tokens from 0 to 21 and from 23 to 34, and padding."""
+    """Tokens from 0 to 21 and from 23 to 34, and padding. A third of the labels are 22."""
     tokens = torch.randint(34, (16 * 4 * 12, 4), generator=torch.Generator().manual_seed(0))
     tokens += tokens >= 22
-    return TensorDataset(pad(tokens, (0, 2), value=22), tokens[:, 0])
+    return TensorDataset(pad(tokens, (0, 2), value=22), tokens[:, 0].clamp(max=22))
 
 
 def moved_rows(tmp_path, make, num_ranks=2, module=Text, **settings):

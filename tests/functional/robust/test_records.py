@@ -19,7 +19,7 @@ def left_out(steps, beta=0.0, num_shards=1):
     momenta = 0
     found = []
     for gradients in steps:
-        momenta = beta * momenta + (1 - beta) * gradients
+        momenta = beta * momenta + (1 - beta) * gradients if beta else gradients
         rows = torch.from_numpy(momenta).float()
         parts = rows.tensor_split(num_shards, dim=1)
         products = sum(x.measure(part, workers) for x, part in zip(shards, parts, strict=True))
