@@ -92,3 +92,17 @@ methods:
     like: Non-IID default
     control: Non-IID default
     overrides: {<<: *gaussian, trainer.strategy.byzantine_ranks: *two}
+
+  # The rule that the card recommends against an attacker, where the default loses most.
+  Non-IID clipping:
+    like: Non-IID default
+    control: Non-IID mean
+    overrides: {trainer.strategy.aggregator: "cclip(start='medoid')"}
+  Non-IID clipping, sign flip:
+    like: Non-IID clipping
+    control: Non-IID clipping
+    overrides: {<<: *sign_flip, trainer.strategy.byzantine_ranks: *two}
+  Non-IID clipping, IPM:
+    like: Non-IID clipping
+    control: Non-IID clipping
+    overrides: {<<: *ipm, trainer.strategy.byzantine_ranks: *two}

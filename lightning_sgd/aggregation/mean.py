@@ -37,4 +37,6 @@ class Mean(CoordinateRule):
 
     def reduce(self, block: Tensor, num_byzantine: int) -> Tensor:
         """Return the mean of each column."""
+        if len(block) == 1:
+            return block[0]
         return combine(self._shares(len(block))[None], block)[0]

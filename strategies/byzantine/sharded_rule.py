@@ -306,7 +306,7 @@ class ShardedRule:
         weights = torch.zeros(self.report.num_workers, dtype=torch.float64)
         weights[kept] = 1 / len(kept)
         self.report = replace(self.report, weights=weights)
-        return MixingPlan(kept, 0, None)
+        return MixingPlan(kept, 0, weights[None, kept])
 
     def _report(self, passed: Sequence[int], missing: Sequence[int], plan: MixingPlan) -> None:
         found = self.rule.report
