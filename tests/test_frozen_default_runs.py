@@ -35,6 +35,8 @@ RUNS = {
     "efd5bfb9": [*STRATEGIES, *CALLBACKS, "signprox"],
     "342d4a18": list(STRATEGIES),
 }
+UPGRADES = {("342d4a18", "byzantine"): "--trainer.strategy.aggregator=cclip(start='medoid')"}
+"""What the changelog tells you to pass in order to repeat a run."""
 
 
 def written_by_hand(name):
@@ -129,6 +131,7 @@ def trained_state(file):
     state.pop("lightning_sgd_run_id", None)
     strategy = state.get("lightning_sgd", {})
     strategy.pop("digests", None)
+    strategy.get("shared", {}).get("rule_choice", {}).pop("aggregator", None)  # as it is spelled
     for rank in strategy.get("ranks", []):
         rank.pop("lightning_sgd_run_id", None)
         rank["lightning_sgd"].pop("reloads", None)
@@ -144,11 +147,12 @@ def trained_state(file):
         for name in names
     ],
 )
-def test_a_run_ends_as_it_did_in_the_release(name, stored, plain_config, tmp_path):
+def test_a_run_ends_as_it_did_in_the_release(release, name, stored, plain_config, tmp_path):
     saved_config = ["--config", stored / "config.yaml"]
     resume = ["--ckpt_path", stored / "middle.ckpt"]
+    upgrade = [UPGRADES[release, name]] if (release, name) in UPGRADES else []
     commands = {
-        tmp_path / "repeated": saved_config,
+        tmp_path / "repeated": [*saved_config, *upgrade],
         tmp_path / "resumed": [*saved_config, *resume],
         # Here only the checkpoint tells what the defaults were.
         tmp_path / "resumed_without_arguments": ["--config", plain_config, *resume],

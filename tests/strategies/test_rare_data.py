@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import socket
 from functools import partial
+from unittest.mock import patch
 
+import numpy as np
 import pytest
 import torch
 from lightning.pytorch import LightningModule
 from lightning.pytorch.strategies import DDPStrategy
+from support.byzantine_training import exchange
 from support.markers import in_full_matrix
+from support.processes import run_ranks
 from support.rank_processes import run_as_torchrun
 from support.sharding import whole
 from support.training import trainer
@@ -23,6 +28,8 @@ from lightning_sgd import (
     OverlapLocalSGDStrategy,
     StochasticSignStrategy,
 )
+from lightning_sgd.functional.distributed.traffic import all_reduce_traffic
+from lightning_sgd.strategies.stochastic_sign.common_zeros import common_zeros
 
 pytestmark = [pytest.mark.ranks, pytest.mark.filterwarnings("ignore::UserWarning")]
 
@@ -69,6 +76,35 @@ def test_the_default_robust_rule_learns_rare_events_as_ddp_does(tmp_path):
         for make in (ByzantineStrategy, DDPStrategy)
     )
     torch.testing.assert_close(ours, expected)
+
+
+class Flipped(Logistic):
+    """Rank 2 ascends while it runs on the host ``old``."""
+
+    def training_step(self, batch):
+        is_faulty = self.global_rank == 2 and socket.gethostname() == "old"
+        return (-1 if is_faulty else 1) * super().training_step(batch)
+
+
+@pytest.mark.full_matrix
+def test_a_bias_resumes_exactly_but_not_on_a_new_host(tmp_path):
+    x = torch.randn(4 * 16 * 20, 4, generator=torch.Generator().manual_seed(0))
+    loader = DataLoader(TensorDataset(x, torch.ones(len(x))), 16)
+
+    def fit(host, epochs, resume=None):
+        def work(rank):
+            strategy = ByzantineStrategy()
+            running = trainer(tmp_path, strategy=strategy, devices=4, max_epochs=epochs)
+            with patch("socket.gethostname", return_value=host):
+                running.fit(module := Flipped(), loader, ckpt_path=resume)
+            running.save_checkpoint(tmp_path / f"{host}-{epochs}.ckpt")
+            return module.net.bias.item(), strategy.faults.suspects()
+
+        return run_as_torchrun(work, 4, tmp_path)[0].result
+
+    assert list(fit("old", 1)[1]) == [2]
+    assert fit("old", 2, tmp_path / "old-1.ckpt") == fit("old", 2)
+    assert fit("new", 2, tmp_path / "old-1.ckpt")[1] == {}
 
 
 class Text(LightningModule):
@@ -130,6 +166,22 @@ def test_signs_move_only_the_rows_that_some_rank_has_used(arguments, settings, t
 def test_private_signs_do_not_reveal_unused_rows(tmp_path):
     make = partial(StochasticSignStrategy, DPSign(1.0, 1e-5, 1.0))
     assert moved_rows(tmp_path, make).all()
+
+
+@pytest.mark.parametrize("has_zeros", [False, True])
+def test_the_common_zeros_are_those_of_numpy_and_whole_words_take_two_bits(has_zeros, tmp_path):
+    zeros = np.random.default_rng(0).random((3, 64 * 3000)) < (0.6 if has_zeros else 0.001)
+    zeros[:, 640:6400] = True
+
+    def work(rank):
+        words = torch.from_numpy(np.packbits(zeros[rank], bitorder="little").view(np.int64))
+        ours = exchange()
+        return common_zeros(words, ours, 0), ours.traffic.num_bytes
+
+    ring, _ = all_reduce_traffic(zeros.shape[1] // 8, 3)
+    for common, num_bytes in run_ranks(work, 3, tmp_path):
+        assert (common.numpy() == zeros.all(axis=0)).all()
+        assert num_bytes < (1.05 if has_zeros else 0.05) * ring
 
 
 LOCAL = partial(LocalSGDStrategy, period=4, compression="int2")

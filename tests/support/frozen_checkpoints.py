@@ -165,6 +165,8 @@ def with_last_iterate(ours, expected):
 def content(file):
     """What a checkpoint holds, without what names a version or an hour."""
     saved = torch.load(file, weights_only=True)
+    # Up to 0.8.0. These norms migrate into the workers' records, as `test_rule_choice.py` checks.
+    saved.get("lightning_sgd", {}).get("shared", {}).get("faults", {}).pop("norms", None)
     own = [key for key in saved if key.startswith("lightning_sgd")]
     return {key: saved[key] for key in (*COMPARED, "last_iterate", *own) if key in saved}
 

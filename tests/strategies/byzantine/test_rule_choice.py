@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader
 
 from lightning_sgd import ByzantineStrategy, CenteredClipping, TrimmedMean
 from lightning_sgd.strategies._checkpoints.contents import KEY
+from lightning_sgd.strategies.byzantine.sharded_rule import ShardedRule
 
 ROWS = 1 + torch.randn(12, 6, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
 
@@ -113,6 +114,17 @@ def test_a_checkpoint_of_a_release_keeps_its_rule(root):
     assert chosen(4, checkpoint=clipping) == ("CenteredClipping", 1)
     assert chosen(2, checkpoint=clipping) == ("SpectralFilter", 0)
     assert chosen(4, "record", checkpoint=clipping) == ("Mean", 1)
+
+
+@pytest.mark.stored
+def test_the_largest_usual_norm_of_0_8_0_enters_the_records(root):
+    file = root / "tests/checkpoints/342d4a18/byzantine-defaults/middle.ckpt"
+    shared = torch.load(file, weights_only=True)[KEY]["shared"]
+    strategy = ByzantineStrategy()
+    strategy._sharded = [ShardedRule(strategy.rule)]
+    strategy.load_shared_state(shared)
+    (rule,) = strategy.shared_state()["rules"]
+    assert rule["records"]["largest_usual"] == shared["faults"]["norms"]["0"][0] > 0
 
 
 def test_a_resumed_run_keeps_the_saved_rule_and_saves_it_again(total_step, tmp_path):
