@@ -332,13 +332,14 @@ class ByzantineMonitor(Monitor):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore :meth:`state_dict`."""
         super().load_state_dict(state_dict)
-        # Up to 0.8.0, it also compared distances, as the strategy's records do.
-        tally = {
-            k: x for k, x in state_dict["tally"].items() if k not in ("num_measured", "nearer")
-        }
-        self.tally = RejectionTally(**tally)
+        self.tally = _load_tally(state_dict["tally"])
         self.named = list(state_dict["named"])
-        self._zeros = RejectionTally(**state_dict.get("zeros", {"horizon": self.horizon}))
+        self._zeros = _load_tally(state_dict.get("zeros", {"horizon": self.horizon}))
+
+
+def _load_tally(state: Mapping[str, Any]) -> RejectionTally:
+    """Leave out the distances that were compared up to 0.8.0, and that the strategy's records replace."""
+    return RejectionTally(**{k: x for k, x in state.items() if k not in ("num_measured", "nearer")})
 
 
 def _reports(trainer: Trainer) -> Sequence[StepReport]:

@@ -22,7 +22,7 @@ from lightning_sgd.callbacks._monitoring.figures import label_plainly
 from lightning_sgd.callbacks._monitoring.gradient_collector import GradientCollector
 from lightning_sgd.callbacks._monitoring.gradient_monitor import GradientMonitor, Source
 from lightning_sgd.callbacks._monitoring.history import TimeSeries
-from lightning_sgd.callbacks._monitoring.norm_findings import Clipping, divergence_finding
+from lightning_sgd.callbacks._monitoring.norm_findings import ClippingSettings, divergence_finding
 from lightning_sgd.callbacks._monitoring.recorders.gradient_norms import GradientNorms
 from lightning_sgd.callbacks._monitoring.recorders.gradient_window import GradientWindow
 from lightning_sgd.callbacks._monitoring.recorders.recorder import Follower
@@ -147,7 +147,7 @@ class TailIndexMonitor(GradientMonitor):
     min_gradients = 4
     min_final_gradients = 16
     num_sample_copies = 12
-    _clipping = Clipping()
+    _clipping = ClippingSettings()
     _recorder: GradientWindow | Collected
 
     def __init__(
@@ -272,7 +272,7 @@ class TailIndexMonitor(GradientMonitor):
         """Add the warnings of the norms to the findings of a run without a tail index."""
         if self.times or any(each.code == "diverged" for each in findings):
             return findings
-        self._clipping = Clipping.of(trainer)
+        self._clipping = ClippingSettings.of(trainer)
         return findings + [each for each in self._judge_norms() if each.severity == "warning"]
 
     def _of(self, index: int) -> str:
@@ -294,7 +294,7 @@ class TailIndexMonitor(GradientMonitor):
 
     def compute_findings(self, trainer: Trainer, pl_module: LightningModule) -> list[Finding]:
         """Return what was found, given how the run clips."""
-        self._clipping = Clipping.of(trainer)
+        self._clipping = ClippingSettings.of(trainer)
         return super().compute_findings(trainer, pl_module)
 
     def _find_divergence(self, trainer: Trainer, *, is_local: bool) -> Finding | None:

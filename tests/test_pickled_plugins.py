@@ -18,6 +18,7 @@ from lightning_sgd import RankMonitor, TableDataModule
 ARCHIVES = sorted(Path(__file__).parent.glob("checkpoints/*/plugins.zip"))
 OLDER = "d914324b", "ed7cf797", "75334aee"
 """These have no strategies from after a ``fit``, and their pickles train only with ``--full-matrix``."""
+UP_TO_0_7_0 = {*OLDER, "58f51b58", "e640632b", "efd5bfb9"}
 
 pytestmark = [
     pytest.mark.stored,
@@ -61,8 +62,8 @@ def outcome(case, plugin, folder):
     }
 
 
-def stored(case):
-    for path in ARCHIVES:
+def stored(case, releases):
+    for path in (each for each in ARCHIVES if each.parent.name in releases):
         with zipfile.ZipFile(path) as archive:
             for moment in ("new", "used"):
                 if (name := f"{case}/{moment}") in archive.namelist():
@@ -71,9 +72,16 @@ def stored(case):
 
 @pytest.mark.parametrize("case", cases())
 def test_a_plugin_that_a_release_has_pickled_works(case, tmp_path, is_full_matrix):
-    today = build(case)
+    releases = {path.parent.name for path in ARCHIVES}
     if case.startswith("TailAveraging"):
-        today.keep_average = False  # the default of these releases
+        earlier = build(case)
+        earlier.keep_average = False  # the default of these releases
+        compare(case, earlier, UP_TO_0_7_0, tmp_path, is_full_matrix)
+        releases -= UP_TO_0_7_0
+    compare(case, build(case), releases, tmp_path, is_full_matrix)
+
+
+def compare(case, today, releases, tmp_path, is_full_matrix):
     attributes = {"new": attributes_by_class(today)}
     settings = {k: x for k, x in vars(today).items() if type(x) in (bool, int, float, str)}
     # Releases without these attributes neither compensated nor corrected.
@@ -85,7 +93,7 @@ def test_a_plugin_that_a_release_has_pickled_works(case, tmp_path, is_full_matri
     )
     expected["used"] = outcome(case, today, tmp_path)
 
-    for release, moment, content in stored(case):
+    for release, moment, content in stored(case, releases):
         old = pickle.loads(content)
         missing = {
             f"{type(part).__name__}.{name}"

@@ -36,7 +36,7 @@ NEARLY_ALL = 0.8
 """Fraction of clipped steps from which a threshold sets the length of SGD's steps."""
 
 
-class Clipping(NamedTuple):
+class ClippingSettings(NamedTuple):
     """How a run clips.
 
     Attributes:
@@ -50,7 +50,7 @@ class Clipping(NamedTuple):
     is_automatic: bool = True
 
     @classmethod
-    def of(cls, trainer: Trainer) -> Clipping:
+    def of(cls, trainer: Trainer) -> ClippingSettings:
         """Read the settings of a run."""
         module = trainer.lightning_module
         by_norm = trainer.gradient_clip_algorithm != "value"

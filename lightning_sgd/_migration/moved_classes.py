@@ -18,6 +18,7 @@ from lightning_sgd._run.worker_results import WorkerResults
 from lightning_sgd.callbacks._monitoring.budget import Sizes, TimeBudget
 from lightning_sgd.callbacks._monitoring.collected import ExtraPasses
 from lightning_sgd.callbacks._monitoring.gradient_collector import KeptBatches
+from lightning_sgd.callbacks._monitoring.norm_findings import ClippingSettings
 from lightning_sgd.callbacks._monitoring.recorders._batch_sources import (
     Microbatches,
     Ranks,
@@ -55,6 +56,13 @@ class _ArrowCells(Cells):
         self.__class__ = Cells  # type: ignore[assignment]  # the next pickle names the current class
 
 
+class _Clipping:
+    """Drops the field that said whether spikes were skipped."""
+
+    def __new__(cls, *fields: Any) -> Any:
+        return ClippingSettings(*fields[:4])
+
+
 MOVED: dict[str, object] = {
     "_compat.pickles._never": never,
     "_run.reporter.FindingStore": ResultStore,
@@ -62,6 +70,7 @@ MOVED: dict[str, object] = {
     "callbacks._monitoring._kept_batches.KeptBatches": KeptBatches,
     "callbacks._monitoring.look_schedule.LookSchedule": TimeBudget,
     "callbacks._monitoring.look_schedule.Sizes": Sizes,
+    "callbacks._monitoring.norm_findings.Clipping": _Clipping,
     "callbacks._monitoring.recorders.noise_recorder._Microbatches": Microbatches,
     "callbacks._monitoring.recorders.noise_recorder._Ranks": Ranks,
     "callbacks._monitoring.recorders.noise_recorder._Successive": Successive,

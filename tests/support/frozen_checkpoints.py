@@ -167,6 +167,10 @@ def content(file):
     saved = torch.load(file, weights_only=True)
     # Up to 0.8.0. These norms migrate into the workers' records, as `test_rule_choice.py` checks.
     saved.get("lightning_sgd", {}).get("shared", {}).get("faults", {}).pop("norms", None)
+    for part in saved, *saved.get("lightning_sgd", {}).get("ranks", ()):
+        for state in part.get("callbacks", {}).values():
+            if "nearer" in state.get("zeros", ()):  # fields that ByzantineMonitor never used there
+                assert (state["zeros"].pop("num_measured"), state["zeros"].pop("nearer")) == (0, [])
     own = [key for key in saved if key.startswith("lightning_sgd")]
     return {key: saved[key] for key in (*COMPARED, "last_iterate", *own) if key in saved}
 
