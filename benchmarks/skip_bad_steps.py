@@ -1,7 +1,6 @@
-"""What SkipBadSteps gains against bad batches, what it skips in healthy runs, and what it costs.
+"""What SkipBadSteps gains against bad batches, and what it costs.
 
 python -m benchmarks.skip_bad_steps faults     # needs Fashion-MNIST
-python -m benchmarks.skip_bad_steps healthy    # needs the `huggingface` extra
 python -m benchmarks.skip_bad_steps overhead
 """
 
@@ -64,11 +63,6 @@ class AdamLanguageModel(LanguageModel):
         return torch.optim.AdamW(self.parameters())
 
 
-def num_skipped(callback: SkipBadSteps) -> int:
-    """Return the count of the last run."""
-    return int(callback.findings[0].values.get("num_skipped", 0))
-
-
 def faults(options: Namespace, folder: str) -> str:
     """Compare the remedies on runs with planted outliers and NaNs."""
     data = read_split(options.fashion_mnist, "train")
@@ -84,57 +78,25 @@ def faults(options: Namespace, folder: str) -> str:
         "5 outliers": (True, ()),
         "5 outliers, 3 NaNs": (True, NAN_STEPS),
     }
-    rows = [
-        ["Optimizer", "Bad batches", "No remedy", "Clipping", "`SkipBadSteps`", "Skipped steps"]
-    ]
+    clipping = {"gradient_clip_val": CLIP_VALUE}
+    remedies: dict[str, dict[str, Any]] = {
+        "No remedy": {},
+        "Clipping": clipping,
+        "`SkipBadSteps`": {"callbacks": SkipBadSteps()},
+        "Both": {"callbacks": SkipBadSteps(), **clipping},
+        "`max_norm`": {"callbacks": SkipBadSteps(max_norm=10 * CLIP_VALUE)},
+    }
+    rows = [["Optimizer", "Bad batches", *remedies]]
     for name, kind in ("SGD", MLP), ("Adam", AdamMLP):
         for planted, (has_outliers, nan_steps) in plants.items():
             scores = []
-            counts = []
             for seed in SEEDS:
                 run = partial(
                     train, data, seed, has_outliers, nan_steps, kind, default_root_dir=folder
                 )
-                callback = SkipBadSteps()
-                remedies: list[dict[str, Any]] = [
-                    {},
-                    {"gradient_clip_val": CLIP_VALUE},
-                    {"callbacks": [callback]},
-                ]
-                scores.append([accuracy(run, **each) for each in remedies])
-                counts.append(str(num_skipped(callback)))
+                scores.append([accuracy(run, **each) for each in remedies.values()])
             means = (f"{fmean(column):.1%}" for column in zip(*scores, strict=True))
-            rows.append([name, planted, *means, ", ".join(counts)])
-    return markdown(rows)
-
-
-def healthy(_: Namespace, folder: str) -> str:
-    """Count the skips in runs without a planted fault, and compare the losses where there are any."""
-    from benchmarks._architectures import ARCHITECTURES
-
-    def run(name: str, seed: int, *callbacks: Callback) -> tuple[int, str]:
-        torch.manual_seed(seed)
-        task = ARCHITECTURES[name]()
-        trainer = Trainer(
-            max_epochs=task.epochs, callbacks=list(callbacks), default_root_dir=folder, **QUIET
-        )
-        trainer.fit(task)
-        task.eval()
-        loss = task.loss(task.net, *(column[:1024] for column in task.samples.tensors))
-        return trainer.global_step, f"{loss.item():.2f}"
-
-    rows: list[list[object]] = [
-        ["Architecture", "Steps", "Skipped steps", "Final loss", "Without the callback"]
-    ]
-    for name in ARCHITECTURES:
-        callbacks = [SkipBadSteps() for _ in SEEDS]
-        results = [run(name, seed, callbacks[seed]) for seed in SEEDS]
-        counts = list(map(num_skipped, callbacks))
-        losses = ["", ""]
-        if any(counts):
-            controls = [run(name, seed) for seed in SEEDS]
-            losses = [", ".join(loss for _, loss in each) for each in (results, controls)]
-        rows.append([name, results[0][0], ", ".join(map(str, counts)), *losses])
+            rows.append([name, planted, *means])
     return markdown(rows)
 
 
@@ -192,7 +154,7 @@ def overhead(_: Namespace, folder: str) -> str:
 
 def main() -> None:
     """Print one table."""
-    parts = {each.__name__: each for each in (faults, healthy, overhead)}
+    parts = {each.__name__: each for each in (faults, overhead)}
     parser = argument_parser(__doc__, output="FOLDER")
     parser.add_argument("part", choices=parts, nargs="?", default="overhead")
     parser.add_argument(

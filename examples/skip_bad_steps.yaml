@@ -25,7 +25,7 @@ trainer:
     class_path: lightning.pytorch.loggers.CSVLogger
     init_args: {save_dir: runs, name: skip_bad_steps, version: ""}  # runs/skip_bad_steps/metrics.csv
   callbacks:
-    # Skip steps whose gradient is not finite, or is a severe spike. It has no arguments.
+    # Skip steps whose gradient is not finite, and report spikes. To skip large steps too, set `max_norm`.
     - class_path: lightning_sgd.SkipBadSteps
     - class_path: lightning.pytorch.callbacks.ModelCheckpoint
       init_args:
