@@ -408,6 +408,9 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         has_widths = self.compressor.width_rule is not None
         agreed = widths.agree(replica, self.exchange, sizes) if has_widths else None
         draw = self._prepare_draws(replica, usable, agreed)
+        # Which entries are zero would reveal private data.
+        zeros = None if self.compressor.is_private else vote.find_zeros(usable)
+        has_zeros = zeros is not None and bool(zeros.any())
         num_absent = replica.num_absent
         if self.compressor.adds_micro_batches:
             is_empty = not len(usable)
@@ -426,9 +429,6 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         else:
             planes = vote.draw(usable, num_rows, draw)
         self._measure_signs(replica, usable)
-        # Which entries are zero would reveal private data.
-        zeros = None if self.compressor.is_private else vote.find_zeros(usable)
-        has_zeros = zeros is not None and bool(zeros.any())
         # Order of collectives on all ranks: signs with sizes, masks of used parameters if they differ, zeros if all
         # ranks have some, outcomes.
         digits, all_sizes, metadata = self._send(
