@@ -1,4 +1,4 @@
-"""Runs that ``lightning-sgd fit`` of a release made at a plug-in's defaults keep their meaning when the defaults change.
+"""Runs that ``lightning-sgd fit`` of a release made at a plug-in's defaults keep their meaning when these change.
 
 Each folder has the config that the command saved. ``middle.ckpt`` lies inside an epoch and a round, and ``end.ckpt`` is
 the end of the uninterrupted run. Local SGD's folder also has the log and the findings.

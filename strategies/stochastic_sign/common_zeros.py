@@ -34,6 +34,6 @@ def _and_over_ranks(bits: Tensor, exchange: AllToAll, step: int) -> Tensor:
     sent = pad(bits.flatten(), (0, -size % exchange.num_ranks)).view(exchange.num_ranks, -1)
     received = torch.empty_like(sent)
     messages = dict(enumerate(sent)), dict(enumerate(received))
-    exchange.all_to_all(*messages, [], Purpose.GRADIENTS, step, layout=size)
+    exchange.all_to_all(*messages, [], Purpose.GRADIENTS, step, layout=size, block=False)
     shards = exchange.all_gather(reduce(torch.bitwise_and, received), Purpose.GRADIENTS, step)
     return shards.flatten()[:size].view_as(bits)

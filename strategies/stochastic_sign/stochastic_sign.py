@@ -65,7 +65,7 @@ FAULTY = 2**20
 """Factor of the number of broken gradients in the number that every rank sends to the others."""
 
 ZEROS = 2**40
-"""Is added to that number if the rank's gradients have a zero."""
+"""Is added to that number if each gradient of the rank has a zero. Only then can all workers have one in common."""
 
 SAMPLE = 2**14
 """Coordinates on which flipped and certain signs are counted."""
@@ -397,8 +397,11 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         vote = self._votes[replica.index]
         num_rows = len(rows)
         vote.fit(replica.gradients.numel, self.exchange, replica.num_steps)
+        is_dense = rows.all(dim=1).to("cpu", non_blocking=True)  # arrives with the sizes
         measured = measure_sizes(replica, rows, self.compressor)
         is_finite = measured.isfinite().all(dim=1)
+        # Which entries are zero would reveal private data.
+        has_zeros = not (self.compressor.is_private or is_dense[is_finite].any())
         is_usable = is_finite.tolist()
         usable = _keep_rows_(rows, is_usable)
         num_faulty = num_rows - len(usable) - replica.num_absent
@@ -408,9 +411,6 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         has_widths = self.compressor.width_rule is not None
         agreed = widths.agree(replica, self.exchange, sizes) if has_widths else None
         draw = self._prepare_draws(replica, usable, agreed)
-        # Which entries are zero would reveal private data.
-        zeros = None if self.compressor.is_private else vote.find_zeros(usable)
-        has_zeros = zeros is not None and bool(zeros.any())
         num_absent = replica.num_absent
         if self.compressor.adds_micro_batches:
             is_empty = not len(usable)
@@ -448,13 +448,9 @@ class StochasticSignStrategy(GradientAggregationStrategy):
                 self.exchange.read([], Purpose.GRADIENTS, replica.num_steps)
             widths.update(replica, all_sizes, self.compressor)
             return None, used
-        # Without a zero on some rank, nothing more is sent.
-        all_have_zeros = all(note >= ZEROS for _, note in metadata)
-        is_zero = (
-            common_zeros(zeros, self.exchange, replica.num_steps)
-            if all_have_zeros and zeros is not None
-            else None
-        )
+        is_zero = None
+        if has_zeros and all(note >= ZEROS for _, note in metadata):
+            is_zero = common_zeros(vote.find_zeros(usable), self.exchange, replica.num_steps)
         unused = self._unused(replica, vote, used, is_zero)
         coins = self._generator(replica, "ties")
         has_voted = [not note for note in notes]
@@ -462,16 +458,18 @@ class StochasticSignStrategy(GradientAggregationStrategy):
             digits = [list(planes)]
             has_voted = is_usable
         own_outcome = vote.decide(digits, num_votes, unused, coins, has_voted)
-        if self.exchange is None:
-            outcome = own_outcome[None]
-        else:
-            outcome = self.exchange.all_gather(own_outcome, Purpose.GRADIENTS, replica.num_steps)
+        outcome = self._gather_outcomes(own_outcome, replica.num_steps)
         widths.update(replica, all_sizes, self.compressor)
         result = replica.gradients.rows[0]
         if not (vote.is_scaled or self.has_scaler or self._moves_gradients):
             result = result.view(torch.int8)[: len(result)]  # ±1 without a factor takes one byte
         vote.decode(outcome, result)
         return result if is_zero is None else result.masked_fill_(is_zero[: len(result)], 0), used
+
+    def _gather_outcomes(self, own: Tensor, step: int) -> Tensor:
+        if self.exchange is None:
+            return own[None]
+        return self.exchange.all_gather(own, Purpose.GRADIENTS, step)
 
     def _prepare_draws(
         self, replica: GradientReplica, rows: Tensor, widths: Tensor | None

@@ -73,7 +73,7 @@ def test_no_faulty_row_drowns_the_distances_between_the_others(faulty, factor, l
     rows[faulty] *= factor
     columns, rule = torch.from_numpy(rows).to(device), ShardedRule(get_aggregator("krum", 1))
     honest = [i for i in range(7) if i != faulty]
-    gram = rule._measure(columns, None, None, 0)[1].numpy()[honest][:, honest]
+    gram = rule._measure(columns, None, None, 0, 1)[1].numpy()[honest][:, honest]
     squares = gram.diagonal()[:, None] + gram.diagonal() - 2 * gram
     assert squares == pytest.approx(cdist(rows[honest], rows[honest], "sqeuclidean"), rel=1e-4)
     result = rule.carry_out(rule.decide(columns, [0], None, None, 0), columns, None)

@@ -105,8 +105,9 @@ def test_measuring_skew_adds_a_tenth_of_the_launches_and_no_copy(name, count):
         in_full_matrix("Gossip-PGA, compensated", 300, 9, 2.0),
         in_full_matrix("Overlap, anchor, period 2", 300, 9, 3.0),
         in_full_matrix("Byzantine", 600, 9, 2.0),
-        in_full_matrix("Stochastic-Sign", 600, 12, 1.05),
-        ("Stochastic-Sign, error feedback", 1000, 20, 1.55),
+        # One of these passes looks for zeros.
+        in_full_matrix("Stochastic-Sign", 600, 13, 1.05),
+        ("Stochastic-Sign, error feedback", 1000, 21, 1.55),
     ],
 )
 def test_a_step_keeps_to_the_limits(name, launches, moved, peak, count):

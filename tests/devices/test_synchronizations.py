@@ -40,7 +40,8 @@ LIMITS = {
     "ElasticLocalSGDStrategy": (1, 5),  # two ranks average gradients; a round also checks for NaN
     "ShardedStepStrategy": (2, 2),
     "ShardedStepStrategy-full": (2, 2),
-    "StochasticSignStrategy": (2, 2),
+    "StochasticSignStrategy": (5, 5),  # three find the zeros that these gradients have in common
+    "StochasticSignStrategy-private": (2, 2),
     "ByzantineStrategy": (2, 2),
     "ByzantineMonitor": (2, 2),  # those of ByzantineStrategy
 }
@@ -91,6 +92,10 @@ INT2 = quiet_case(
     buffers="local",
 )
 CASES.append(param("LocalSGDStrategy-int2", INT2))
+PRIVATE = {"compressor": "dp(epsilon=0.5, delta=1e-5, clip=1.0)", "buffers": "local"}
+CASES.append(
+    param("StochasticSignStrategy-private", quiet_case("StochasticSignStrategy", **PRIVATE))
+)
 CASES.append(
     param("ShardedStepStrategy-full", quiet_case("ShardedStepStrategy", full_gradients=True))
 )
