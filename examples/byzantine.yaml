@@ -24,7 +24,7 @@ trainer:
   strategy:
     class_path: lightning_sgd.ByzantineStrategy
     init_args:
-      aggregator: filter            # the paper's rule; omit it for non-IID data
+      aggregator: filter            # the paper's rule; omit it unless a rank may attack
       num_byzantine: 1
       worker_momentum: 0.9
       attack: lightning_sgd.SignFlip  # simulated attack: rank 3 negates its update; remove these two lines for real runs

@@ -29,7 +29,6 @@ def words_and_numbers(text):
     return NUMBER.sub("#", text).split(), list(map(float, NUMBER.findall(text)))
 
 
-@pytest.mark.filterwarnings("ignore:SkipBadSteps found")  # what its example shows
 @pytest.mark.parametrize(("line", "quote"), list(quotes()))
 @pytest.mark.measurement
 def test_a_card_quotes_what_its_command_prints(line, quote, tmp_path, monkeypatch):

@@ -61,6 +61,7 @@ def test_the_printed_example_prints_itself_again(method, command, printed, capsy
 @pytest.mark.filterwarnings("ignore:Checkpoint directory .* is not empty:UserWarning")
 @pytest.mark.filterwarnings("ignore:The dirpath has changed:UserWarning")
 @pytest.mark.filterwarnings("ignore:.*could not find the monitored key:UserWarning")
+@pytest.mark.filterwarnings("ignore:The gradient of rank 3 .* was biased")  # which attacks
 @pytest.mark.filterwarnings("ignore:`max_steps=20` ends training in the middle of stage 0")
 @METHODS
 @pytest.mark.matrix(by_family=True)

@@ -46,6 +46,7 @@ def runs():
 
 
 @pytest.mark.parametrize(("names", "num_steps"), list(runs()))
+@pytest.mark.filterwarnings("ignore:The gradient of micro-batch 3 was biased")  # which attacks
 def test_end_messages_agree_with_the_log(tmp_path, names, num_steps):
     settings = trainings()[names]
     optimizer = settings.pop("optimizer", partial(torch.optim.SGD, lr=0.01))

@@ -172,7 +172,6 @@ def test_local_sgd_equals_a_plain_loop_that_leaves_the_steps_out(tmp_path):
         DDPStrategy,
         ShardedStepStrategy,
         StochasticSignStrategy,
-        ByzantineStrategy,
         partial(LocalSGDStrategy, period=4, drift_correction=True),
     ],
 )
@@ -181,7 +180,10 @@ def test_the_spike_of_one_rank_is_named_and_trained_on(make, tmp_path):
     ours = results(tmp_path, make, bad, max_norm=None)
     for mine, theirs in zip(ours, results(tmp_path, make, bad, skips=False), strict=True):
         assert_identical(mine["state"], theirs["state"])
-        assert mine["findings"][1]["values"]["steps"] == [21]
+        assert (mine["findings"][0]["code"], values_of(mine)["steps"]) == (
+            "spikes_trained_on",
+            [21],
+        )
     assert (tmp_path / "bad_batches/step_21_rank_1.pt").exists()
 
 

@@ -55,15 +55,8 @@ TOGETHER = {
 """Settings of a Trainer that all change the gradients."""
 
 
-class SignWithoutCoins(lightning_sgd.Sign):
-    """Counts zero as negative; in bfloat16, the gradients of two micro-batches can cancel exactly."""
-
-    def draw(self, gradient, generator):
-        return gradient > 0
-
-
 INDEPENDENT = {
-    "StochasticSignStrategy": {"compressor": SignWithoutCoins()},
+    "StochasticSignStrategy": {"compressor": "sign"},
     "OverlapLocalSGDStrategy": {"pullback": 1e-9},  # the mean is that of one round ago
 }
 """By name, settings with which ranks that see the same do not influence each other."""
@@ -76,7 +69,7 @@ def build(plugin, **settings):
 def signs(params):
     """What a vote of equal ranks leaves of the gradients."""
     for param in params:
-        param.grad.copy_(torch.where(param.grad > 0, 1.0, -1.0))
+        param.grad.sign_()
 
 
 @pytest.mark.matrix

@@ -154,7 +154,8 @@ class WorkerRecords:
         distances, lengths = products[1:3].sqrt().tolist()
         alignments = products[3].tolist()
         spread = _usual(distances[row] for row in records)
-        noise = math.sqrt(min(self.num_steps, HORIZON / 2))
+        # In the first steps, a few rare samples in succession would pass for a bias.
+        noise = math.sqrt(min(max(self.num_steps, 10), HORIZON / 2))
         limit = max(MIN_BIAS * noise, BIAS_RATIO * spread)
         for row, record in records.items():
             is_opposed = lengths[row] > spread and alignments[row] < 0

@@ -52,6 +52,12 @@ def test_rare_events_leave_every_record_ordinary(rate, num_workers, beta):
     assert not left_out(logistic(rate, 600, num_workers), beta).any()
 
 
+def test_a_few_rare_samples_at_the_start_are_no_bias():
+    steps = healthy(40) + 10
+    steps[:4, 1] *= -2
+    assert not left_out(steps).any()
+
+
 def test_events_that_are_huge_are_trained_on_once_half_of_the_workers_have_had_one():
     steps = healthy(200)
     events = [(10 + 20 * i, i % 4) for i in range(9)]
