@@ -154,6 +154,7 @@ CLAIMS: dict[str, list[Claim]] = {
     ],
     "ByzantineMonitor": [
         (rf": micro-batch 3 was rejected in {NUMBER} %", _rejected),
+        (rf": micro-batch 3 sent .* biased in {NUMBER} steps?", lambda log: [(1, log.num_steps)]),
     ],
     "CurvatureMonitor": [
         (rf"was {NUMBER} times as long as the gradient", lasts("ml_bfgs/norm_ratio")),
