@@ -84,7 +84,7 @@ class RuleChoice:
         if isinstance(self.aggregator, Aggregator):
             return self
         shared = checkpoint.get(KEY, {}).get("shared", {})
-        saved = {"aggregator": RECORD}
+        saved: Mapping[str, Any] = {"aggregator": RECORD}
         if "rules" in shared:
             saved = shared.get("rule_choice", EARLIER_DEFAULTS)
         return replace(self, **{k: x for k, x in saved.items() if getattr(self, k) == "auto"})

@@ -101,7 +101,7 @@ class WorkerRecords:
         median = sums.quantile(0.5, dim=0).expand_as(sums)
         left = torch.stack([self._gradients, sums - median, median, median])
         right = torch.stack([self._gradients, sums - median, median, sums])
-        return torch.linalg.vecdot(left, right)
+        return (left * right).sum(dim=2)
 
     def judge(self, norms: Sequence[float], products: Tensor) -> dict[int, Record]:
         """Add a step, and return the records of the rows that could be compared.
