@@ -157,6 +157,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
     """
 
     own_keys = ("sign_seed",)
+    _keeps_zeros = True
     _worker_hooks: RankHooks | MicroBatchClipping | None = None
 
     metric_keys: ClassVar[tuple[str, ...]] = (
@@ -296,6 +297,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         self._has_warned = False
         self._found = {}
         self._logged_shares = {}
+        self._keeps_zeros = True
         self._worker_hooks = self._make_worker_hooks()
         if self._private is not None:
             self._private.ledger.begin(self.exchange)
@@ -401,7 +403,8 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         measured = measure_sizes(replica, rows, self.compressor)
         is_finite = measured.isfinite().all(dim=1)
         # Which entries are zero would reveal private data.
-        has_zeros = not (self.compressor.is_private or is_dense[is_finite].any())
+        is_wanted = (self._keeps_zeros or self._phases.has_hooks) and not self.compressor.is_private
+        has_zeros = is_wanted and not is_dense[is_finite].any()
         is_usable = is_finite.tolist()
         usable = _keep_rows_(rows, is_usable)
         num_faulty = num_rows - len(usable) - replica.num_absent
@@ -656,12 +659,15 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         return {
             "votes": votes,
             "widths": [widths.values for widths in self._widths],
+            "keeps_zeros": self._keeps_zeros,
             "privacy": None if self._private is None else self._private.ledger.state_dict(),
         }
 
     def load_shared_state(self, state: dict[str, Any]) -> None:
         """Restore the vote state, on any number of ranks."""
         device = self.root_device
+        # A run of 0.8.0 or earlier continues as it was: with random signs for zeros, unless a hook may mask.
+        self._keeps_zeros = state.get("keeps_zeros", "votes" not in state)
         for vote, saved in zip(self._votes, state.get("votes", []), strict=False):
             vote.load_state_dict(saved, device)
         for index, widths in enumerate(state.get("widths", [])):

@@ -101,6 +101,28 @@ def test_a_weight_whose_gradient_a_hook_sets_to_zero_stays(tmp_path):
     assert module.weight.tolist() == [0, 3]
 
 
+class Unused(Linear):
+    def training_step(self, batch, index):
+        return self.weight[1] * ROWS[index, 1]
+
+
+@pytest.mark.parametrize(
+    ("kind", "is_old", "moves"),
+    [(Unused, False, False), (Unused, True, True), (Masking, True, False)],
+)
+def test_zeros_resume_as_they_were_trained(tmp_path, kind, is_old, moves):
+    first = trainer(tmp_path, strategy=StochasticSignStrategy(), max_epochs=1)
+    first.fit(kind(), DataLoader(range(3)))
+    first.save_checkpoint(file := tmp_path / "first.ckpt")
+    saved = torch.load(file, weights_only=True)
+    if is_old:
+        del saved[KEY]["shared"]["keeps_zeros"]
+    torch.save(saved, file)
+    second = trainer(tmp_path, strategy=StochasticSignStrategy(), max_epochs=2)
+    second.fit(module := kind(), DataLoader(range(3)), ckpt_path=file)
+    assert (module.weight[0] != 0) == moves
+
+
 def test_a_hook_that_gets_the_signs_of_micro_batches_warns(tmp_path):
     strategy = StochasticSignStrategy(workers="micro_batch")
     running = trainer(tmp_path, strategy=strategy, accumulate_grad_batches=3)
