@@ -257,13 +257,12 @@ class ByzantineStrategy(GradientAggregationStrategy):
             how += ", one per micro-batch"
         if self.momenta.beta:
             how += f" with momentum {self.momenta.beta}"
-        by_record = self._choice.aggregator == RECORD
-        name = (
-            "the mean of the workers with an ordinary record"
-            if by_record
-            else type(self.rule).__name__
-        )
-        how += f" by {name if by_record else repr(self.rule)}"
+        name = type(self.rule).__name__
+        full_name = repr(self.rule)
+        if self._choice.aggregator == RECORD:
+            name = "the mean of the workers with an ordinary record"
+            full_name = name
+        how += f" by {full_name}"
         if self.is_gathered:
             how += " on every rank"
         if self.audit_every:
@@ -596,9 +595,8 @@ class ByzantineStrategy(GradientAggregationStrategy):
         overflows = sharded.overflows(curable) if isinstance(plan, NoResult) else []
         faulty = self.faults.note(sharded.report, overflows)
         if faulty or sharded.report.biased:
-            self._name_suspects(
-                was_dropped=isinstance(plan, NoResult) or faulty.isdisjoint(plan.kept)
-            )
+            was_dropped = isinstance(plan, NoResult) or faulty.isdisjoint(plan.kept)
+            self._name_suspects(was_dropped=was_dropped)
         if isinstance(plan, NoResult):
             if self.has_scaler and (overflows or not plan.faulty):
                 self._note_skip(sharded.report, overflows, replica.num_steps)

@@ -276,10 +276,10 @@ class SignVote:
             signs[packed] = pack_signs(subtract_signs_(memory[coordinates], scale, mask))
         return torch.cat([signs, scale.view(1).view(torch.uint8)])
 
-    def decode(self, outcome: Tensor, result: Tensor) -> Tensor:
+    def decode(self, outcome: Tensor, result: Tensor, is_zero: Tensor | None = None) -> Tensor:
         """Write the step direction into ``result``, of shape (d,), from the bytes of all ranks, of shape (n, bytes).
 
-        Call it once per vote: it also updates the weights per worker.
+        The entries of ``is_zero`` get no step. Call it once per vote: it also updates the weights per worker.
         """
         num_bytes = self.shard_size // 8
         scales: Iterable[Tensor | None] = repeat(None)
@@ -287,6 +287,8 @@ class SignVote:
             scales = outcome[:, num_bytes : num_bytes + 4].contiguous().view(torch.float32)[:, 0]
         for part, signs, scale in zip(result.split(self.shard_size), outcome, scales, strict=False):
             write_signs(part, signs, scale)
+        if is_zero is not None:
+            result.masked_fill_(is_zero[: len(result)], 0)
         if self.weights is not None:
             self.weights.finish(outcome)
         return result

@@ -93,13 +93,13 @@ class StochasticSignStrategy(GradientAggregationStrategy):
 
     Replicas stay bitwise identical. The optimizer receives s as its gradient: use SGD with a learning rate decaying to
     zero. Clipping and ``on_before_optimizer_step`` act on each worker's gradient, before its signs are drawn. Except
-    under ``DPSign``, s is 0 where the gradients of all workers are.
+    under ``DPSign``, s is zero wherever the gradients of all workers are zero.
 
     Cost per rank and step for d parameters on n ranks: :math:`\tfrac{d}{4}\tfrac{n-1}{n}` bytes, a 32nd of a ring
     all-reduce, in one message each way; about 6 ms per million parameters on a CPU, most of it for random numbers.
-    Zeros take up to as many bytes again.
-    Error feedback stores 4d/n bytes per rank. Weights per coordinate store 4d bytes per rank, also in checkpoints, and
-    send nothing; weights per worker send 8(n + 1) more bytes to each rank.
+    If all gradients have zeros, finding the common ones at most doubles the bytes. Error feedback stores 4d/n bytes per
+    rank. Weights per coordinate store 4d bytes per rank, also in checkpoints, and send nothing; weights per worker send
+    8(n + 1) more bytes to each rank.
 
     Call :meth:`mark_loaded` if you write new weights during training.
 
@@ -137,7 +137,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         save_distributed_checkpoint: Save a folder in which each rank writes its own part, instead of gathering one
             file on rank 0. Requires a file system that all ranks share.
         feedback_rule: What a step with ``error_feedback`` takes from the residual: its ``scaled`` signs, or one
-            ``vote``, in which case every weight still moves by ``lr``.
+            ``vote``, in which case every weight with a gradient still moves by ``lr``.
         vote_weights: Votes are ``equal``, or weighted by their agreement with earlier outcomes, with one weight per
             ``worker`` or per worker and ``coordinate``. A micro-batch is identified by its position in the step.
         vote_decay: Factor of the old vote weights in each step [β], in [0, 1]. With 1 they accumulate, and negative
@@ -434,13 +434,8 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         self._measure_signs(replica, usable)
         # Order of collectives on all ranks: signs with sizes, masks of used parameters if they differ, zeros if all
         # ranks have some, outcomes.
-        digits, all_sizes, metadata = self._send(
-            replica,
-            planes,
-            sizes,
-            num_rows,
-            num_absent + FAULTY * num_faulty + (ZEROS if has_zeros else 0),
-        )
+        own_note = num_absent + FAULTY * num_faulty + (ZEROS if has_zeros else 0)
+        digits, all_sizes, metadata = self._send(replica, planes, sizes, num_rows, own_note)
         used = replica.gradients.used
         if self.exchange is not None:
             used = replica.used_by(self.exchange, metadata, lambda count: count > 0)
@@ -466,8 +461,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         result = replica.gradients.rows[0]
         if not (vote.is_scaled or self.has_scaler or self._moves_gradients):
             result = result.view(torch.int8)[: len(result)]  # ±1 without a factor takes one byte
-        vote.decode(outcome, result)
-        return result if is_zero is None else result.masked_fill_(is_zero[: len(result)], 0), used
+        return vote.decode(outcome, result, is_zero), used
 
     def _gather_outcomes(self, own: Tensor, step: int) -> Tensor:
         if self.exchange is None:
@@ -505,6 +499,7 @@ class StochasticSignStrategy(GradientAggregationStrategy):
         """Send each rank its shard of the counts, and to all what the widths of the next step depend on.
 
         The note says how many rows are left out: those without a gradient, and ``FAULTY`` times those that are broken.
+        It also includes ``ZEROS``, if that applies.
 
         Returns:
             For each power of two the words of all ranks for this one's shard; the sizes of all ranks, which reach the
