@@ -39,8 +39,9 @@ from benchmarks._strategies import DEFAULTS, VARIANTS
 from lightning_sgd import LocalSGDStrategy
 from lightning_sgd._tensors import devices
 from lightning_sgd.functional.distributed import lr_compensation, quantization, skew
-from lightning_sgd.strategies._averaging.rounds import Round, RoundSettings
-from lightning_sgd.strategies._comm.in_flight import ThreadedWork
+from lightning_sgd.strategies._averaging.round import Round
+from lightning_sgd.strategies._averaging.round_settings import RoundSettings
+from lightning_sgd.strategies._comm.in_flight import Pending, ThreadedWork
 from lightning_sgd.strategies._comm.replica_groups import Slices
 from lightning_sgd.strategies._guards import few_bits_check, reload_watch
 from lightning_sgd.strategies._guards.reload_history import Sampler
@@ -287,8 +288,7 @@ def time_round(compression: quantization.Compression) -> tuple[int, float, float
         num_ranks=2,
         slices=Slices(None),
         means_are_finite=True,
-        start_packed=lambda packed, combine, *_: combine(packed).repeat(2, 1, 1),
-        wait_packed=lambda result: result,
+        start_packed=lambda packed, combine, *_: Pending(result=combine(packed).repeat(2, 1, 1)),
     )
     settings = RoundSettings(peers=peers, compression=compression)
     ours = Round(OptimizerParameters(0, torch.optim.SGD(params)), settings)

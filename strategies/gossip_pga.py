@@ -33,13 +33,15 @@ from lightning_sgd.functional.distributed.gossip_pga import (
 )
 from lightning_sgd.functional.distributed.mixing import Mixing
 from lightning_sgd.functional.distributed.topologies import NAMED, Topology
+from lightning_sgd.strategies._averaging.buffer_means import BufferPolicy
 from lightning_sgd.strategies._averaging.choices import Auto
-from lightning_sgd.strategies._averaging.mean_model import BufferPolicy, OptimizerStatePolicy
+from lightning_sgd.strategies._averaging.optimizer_state import OptimizerStatePolicy
 from lightning_sgd.strategies._averaging.parameter_averaging import (
     InitialWeights,
     ParameterAveragingStrategy,
     StartMethod,
 )
+from lightning_sgd.strategies._averaging.rounds import Rounds
 from lightning_sgd.strategies._comm.collectives import Purpose
 from lightning_sgd.strategies._comm.finite_means import FiniteMeans
 from lightning_sgd.strategies._comm.in_flight import PendingSendRecv
@@ -152,6 +154,8 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
     sends_messages = True  # neighbors meet in every step
     _longest_period = 1
 
+    _origins_key = None
+
     metric_keys: ClassVar[tuple[str, ...]] = (
         "comm/bytes_per_step",
         "comm/messages_per_step",
@@ -252,6 +256,9 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         self.mixing = self.topology.on(self.num_replicas)
         super().setup(trainer)
 
+    def _make_rounds(self) -> Rounds:
+        return Rounds(self.replicas, self._round_settings(), has_joint=False)
+
     def begin(self) -> None:
         """Create a mixer for each optimizer."""
         super().begin()
@@ -283,7 +290,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         if self.adaptive and replica.loss is not None:
             self._losses[replica.index].update(replica.loss)
         is_due = self._is_due(replica, replica.num_since)
-        with self._rounds.measuring(replica, is_global=is_due):
+        with self._rounds.mixing():
             self._combine(replica, is_global=is_due)
         # Equal models need not be mixed, nor models that are averaged after the next step.
         is_useful = not replica.is_shared and not self._is_due(replica, replica.num_since + 1)
@@ -321,9 +328,12 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
             self.adaptive  # the next period depends on the mean loss, which is not known yet
             or self._traffic_log.may_log_within(self.period or 0, replica)
         )
-        self._moved[replica.index] = self.average(replica, measure=measure)
-        self._rounds.match_moments(replica)
-        self._end_period(replica)
+        round_ = self._rounds[replica]
+        exchange = round_.start(0, replica.flat)  # which leaves the mean in these buffers
+        is_finite = self._mixers[replica.index].exchange.means_are_finite
+        self._moved[replica.index] = replica.distance(is_finite=is_finite) if measure else None
+        round_.finish(exchange)
+        self._after_round(replica)
         for tensor in replica.extra_tensors:
             self._adapt(replica, float(tensor))
 
@@ -348,15 +358,7 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         metrics = self._distance_metric("gossip/consensus_distance", self._moved.values())
         if self._periods:
             metrics["gossip/period"] = float(self._periods[0].value)
-        return metrics | self._compensation_metrics()
-
-    def shared_state(self) -> dict[str, Any]:
-        """Return the choices, and the factors on the learning rates."""
-        return self._shared_state(None)
-
-    def load_shared_state(self, state: dict[str, Any]) -> None:
-        """Restore the factors on the learning rates."""
-        self._load_shared_state(state, None)
+        return metrics | self._compensation.metrics()
 
     def own_state(self) -> dict[str, Any]:
         """Return rounds with received messages, adaptive periods, losses, control variates and measurements."""
@@ -367,12 +369,12 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
             "mixers": [mixer.state_dict() for mixer in self._mixers],
             "periods": [period.state_dict() for period in self._periods],
             "losses": [loss.value for loss in self._losses],
-            **self._own_state(),
+            **super().own_state(),
         }
 
     def load_own_state(self, state: dict[str, Any]) -> None:
         """Restore :meth:`own_state`."""
-        self._load_own_state(state)
+        super().load_own_state(state)
         for mixer, saved in zip(self._mixers, state["mixers"], strict=True):
             mixer.load_state_dict(saved)
         for period, saved in zip(self._periods, state["periods"], strict=True):

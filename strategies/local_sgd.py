@@ -15,15 +15,14 @@ from lightning_sgd._run.tail_start import expect_tail_start, num_steps_before_ta
 from lightning_sgd.functional.distributed.outer_optimizer import MakeOptimizer, OuterOptimizerName
 from lightning_sgd.functional.distributed.quantization import Compression
 from lightning_sgd.functional.optim.averaging import RunningMean
-from lightning_sgd.strategies._averaging.choices import Auto, SavedRun
-from lightning_sgd.strategies._averaging.mean_model import BufferPolicy, OptimizerStatePolicy
+from lightning_sgd.strategies._averaging.buffer_means import BufferPolicy
+from lightning_sgd.strategies._averaging.choices import Auto, SavedRun, describe_warm_up
+from lightning_sgd.strategies._averaging.optimizer_state import OptimizerStatePolicy
 from lightning_sgd.strategies._averaging.parameter_averaging import (
     InitialWeights,
     ParameterAveragingStrategy,
     StartMethod,
-    describe_warm_up,
 )
-from lightning_sgd.strategies._averaging.rounds import Rounds
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 from lightning_sgd.strategies._weights.replica_layout import RanksPerReplica
 
@@ -229,9 +228,6 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
             return 0, "period"
         return self.warmup_steps + self.period // self.fragments, "period"
 
-    def _make_rounds(self) -> Rounds:
-        return Rounds(self.replicas, self._round_settings())
-
     def begin(self) -> None:
         """Create the replicas, and let the tail averages follow their trainable parameters."""
         super().begin()
@@ -270,40 +266,9 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
 
     def after_step(self, replica: OptimizerParameters) -> None:
         """Average models if a period has ended, and update the tail."""
-        if replica.num_steps <= self.warmup_steps:
-            replica.share()
-        else:
-            fragment = self._due_fragment(replica)
-            if fragment is not None:
-                self._synchronize(replica, fragment)
-        self._peak_bytes.end_step(self.traffic)
+        super().after_step(replica)
         if self.average_of == "tail" and replica.num_steps > self._first_step_of_tail:
             self._tail(replica).update(replica.tensors)
-
-    def _synchronize(self, replica: OptimizerParameters, fragment: int) -> None:
-        is_last = fragment == self.fragments - 1
-        is_plain = self.fragments == 1 and not self._rounds.has_origin
-        # With a period of one, the next optimizer must find equal weights, as under DDP.
-        if is_plain and (replica.num_since == 1 or not self._rounds.has_joint(replica)):
-            with self._rounds.measuring(replica, is_global=True):
-                self.average(replica)
-        else:
-            self._rounds.synchronize(replica, fragment)
-            if self.fragments == 1:
-                replica.share()
-            if is_last:
-                self._average_rest(replica)
-        self._rounds.match_moments(replica)
-        if is_last:
-            self._end_period(replica)
-
-    def _average_rest(self, replica: OptimizerParameters) -> None:
-        """Average the tensors that the rounds do not carry, such as buffers."""
-        assert self.averaged_model is not None
-        compression = self.compression if self._peers else None
-        period = self.schedule.period(replica.num_steps) or 1
-        num_rounds = (replica.num_steps - self.warmup_steps) // period
-        self.averaged_model.average_rest(replica, compression, num_rounds)
 
     def model_to_average(self, replica: OptimizerParameters) -> list[Tensor] | None:
         """Return the mean of this rank's models since the tail began."""
@@ -313,24 +278,16 @@ class LocalSGDStrategy(ParameterAveragingStrategy):
 
     def own_metrics(self) -> dict[str, float]:
         """Return the peak bytes sent in one step since the last logged step, and the factor on the learning rate."""
-        return self._peak_bytes.take() | self._compensation_metrics()
-
-    def shared_state(self) -> dict[str, Any]:
-        """Return the choices, and the states of the outer optimizers."""
-        return self._shared_state("outer" if self._rounds.has_origin else None)
-
-    def load_shared_state(self, state: dict[str, Any]) -> None:
-        """Restore the states of the outer optimizers."""
-        self._load_shared_state(state, "outer")
+        return self._peak_bytes.take() | self._compensation.metrics()
 
     def own_state(self) -> dict[str, Any]:
         """Return the tails, the error feedback and the control variates."""
         tails = [tail.state_dict() for tail in self._tails]
-        return {"tails": tails, **self._own_state()}
+        return {"tails": tails, **super().own_state()}
 
     def load_own_state(self, state: dict[str, Any]) -> None:
         """Restore :meth:`own_state`."""
-        self._load_own_state(state)
+        super().load_own_state(state)
         self._tails = []
         for replica, saved in zip(self.replicas, state["tails"], strict=False):
             self._tail(replica).load_state_dict(saved)

@@ -85,7 +85,7 @@ def test_importing_is_complete_and_light_in_a_script_that_is_named_like_the_comm
     assert heavy == "[]", "optional and slow libraries are imported where they are used"
     assert names == "MaSS True"
     assert collector == "True 0", "only the command freezes objects"
-    assert moved == "lightning_sgd.strategies._averaging.rounds"
+    assert moved == "lightning_sgd.strategies._averaging.round"
 
 
 def test_the_command_prints_its_version(monkeypatch, capsys):

@@ -151,7 +151,25 @@ def test_overlap_that_0_7_0_has_pickled_compensates_as_it_did(case, is_measured,
     old.lr_compensation = True
     monkeypatch.setattr(type(old), "num_replicas", 4)
     old.choose(None)
-    assert old._uses_measured_factor == is_measured
+    assert old._uses_measured_factor() == is_measured
+
+
+@pytest.mark.parametrize(
+    ("release", "case"),
+    [("342d4a18", "LocalSGDStrategy.outer"), ("efd5bfb9", "OverlapLocalSGDStrategy.delayed")],
+)
+def test_a_strategy_that_was_pickled_after_training_can_save_its_rounds(release, case):
+    ((_, _, content),) = (x for x in stored(case, {release}) if x[1] == "used")
+    strategy = pickle.loads(pickle.dumps(pickle.loads(content)))
+    shared, own = strategy.shared_state(), strategy.own_state()
+    if "delayed" in case:
+        (travelling,), ((begun,),) = shared["delayed"], own["delayed"]
+        assert torch.equal(travelling["mean"][0], begun)  # the mean of a single replica
+        outer = travelling["outer"]
+    else:
+        (outer,) = shared["outer"]
+        assert outer["state"][0]["momentum_buffer"].any()
+    assert [len(x) for x in outer["weights"]] == [x.numel() for x in strategy.replicas[0].tensors]
 
 
 def test_attributes_that_0_7_0_has_pickled_under_other_names_keep_their_values():

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from functools import partial, partialmethod
-from operator import attrgetter
+from operator import attrgetter, methodcaller
 from typing import Any, TypeAlias
 
 import torch
@@ -57,7 +57,9 @@ from lightning_sgd.callbacks.tail_averaging.module_weights import ModuleWeights
 from lightning_sgd.callbacks.tail_averaging.tail_averaging import LoopPatches, TailAveraging
 from lightning_sgd.callbacks.tail_index_monitor import TailIndexMonitor
 from lightning_sgd.callbacks.weight_rescaling.weight_rescaling import WeightRescaling
+from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
 from lightning_sgd.functional.distributed.local_sgd import PeriodSchedule
+from lightning_sgd.functional.distributed.outer_optimizer import OuterOptimizer
 from lightning_sgd.functional.distributed.traffic import PeakBytes
 from lightning_sgd.functional.noise.spikes import NormHistory
 from lightning_sgd.functional.robust.rejections import RejectionTally
@@ -68,14 +70,21 @@ from lightning_sgd.strategies import (
     LocalSGDStrategy,
     OverlapLocalSGDStrategy,
 )
-from lightning_sgd.strategies._averaging.compensation import ScaledStep, ShorteningMeter
-from lightning_sgd.strategies._averaging.parameter_averaging import (
-    ParameterAveragingStrategy,
-    longest_period,
-)
-from lightning_sgd.strategies._averaging.rounds import Round, Rounds, RoundSettings
+from lightning_sgd.strategies._averaging.buffer_means import BufferMeans
+from lightning_sgd.strategies._averaging.choices import longest_period
+from lightning_sgd.strategies._averaging.codecs import Exact, ExactMean
+from lightning_sgd.strategies._averaging.compensation import Compensation
+from lightning_sgd.strategies._averaging.mean_model import MeanModel
+from lightning_sgd.strategies._averaging.parameter_averaging import ParameterAveragingStrategy
+from lightning_sgd.strategies._averaging.round import Round
+from lightning_sgd.strategies._averaging.round_settings import RoundSettings
+from lightning_sgd.strategies._averaging.rounds import Rounds
+from lightning_sgd.strategies._averaging.scaled_step import ScaledStep
+from lightning_sgd.strategies._averaging.shortening_meter import ShorteningMeter
+from lightning_sgd.strategies._averaging.updates import Exchange
 from lightning_sgd.strategies._checkpoints.kept_exchanges import KeptExchanges
 from lightning_sgd.strategies._checkpoints.saved_weights import SavedWeights
+from lightning_sgd.strategies._comm.in_flight import Pending
 from lightning_sgd.strategies._core.averaged_model import ModelAverage
 from lightning_sgd.strategies._core.evaluation import Evaluation
 from lightning_sgd.strategies._core.payload import Payload
@@ -92,6 +101,7 @@ from lightning_sgd.strategies.byzantine.byzantine import ByzantineStrategy
 from lightning_sgd.strategies.byzantine.dropped_gradients import DroppedGradients
 from lightning_sgd.strategies.byzantine.fault_log import FaultLog
 from lightning_sgd.strategies.byzantine.rule_choice import RuleChoice
+from lightning_sgd.strategies.overlap_local_sgd.delayed_rounds import DelayedRound
 from lightning_sgd.strategies.stochastic_sign.compressors import DPSign
 from lightning_sgd.strategies.stochastic_sign.privacy_ledger import PrivacyLedger
 
@@ -214,6 +224,30 @@ def _unmeasured_anchor(old: Any) -> bool:
     return False
 
 
+def _exact_codec(old: Any) -> Exact:
+    """Return the codec of a single replica, since no other could be pickled after its ``fit``."""
+    return Exact(old.replica, old.settings, keeps_weights=old.keeps_weights)
+
+
+def _buffer_means(old: Any) -> BufferMeans:
+    policy = _take(old, "buffer_policy", "average")
+    return BufferMeans(old, vars(old)["_named_buffers"], old.replicas, policy)
+
+
+def _compensation(old: Any) -> Compensation:
+    if not isinstance(vars(old)["_rounds"], Rounds):  # an empty list, before 0.5.0
+        vars(old)["_rounds"] = Rounds([], RoundSettings())
+    compensation = Compensation(vars(old)["_rounds"])
+    compensation.steps = _take(old, "_scaled_steps", {})
+    return compensation
+
+
+def _observers(old: Any) -> list[object]:
+    """List those that have a state on a single replica."""
+    statistics = getattr(old.averaged_model, "statistics", None)
+    return [] if statistics is None else [statistics]
+
+
 def _samplers(old: Any) -> list[Sampler]:
     stored = vars(old)
     seen = {key: number for number, key in enumerate(stored["_history"].seen)}
@@ -303,6 +337,10 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "_arguments": lambda old: RuleChoice(old.rule, None),
         "_choice": attrgetter("_arguments"),
     },
+    DelayedRound: {
+        "travelling": None,
+        "_is_measured": lambda old: getattr(old.travelling, "is_measured", True),
+    },
     DPSign: {"ledger": lambda _: PrivacyLedger()},
     DroppedGradients: {
         "_faults": lambda old: FaultLog(vars(old)["_num_byzantine"]),
@@ -315,11 +353,15 @@ DEFAULTS: dict[type, dict[str, Default]] = {
     },
     ModelAverage: {"kept": lambda _: KeptExchanges()},
     Evaluation: {"_validation": None, "counts": lambda _: PauseTraffic()},
+    Exchange: {"pending": lambda old: Pending(result=_take(old, "mean", None))},
+    FlatBuffers: {"alignment": None, "_padding": lambda _: []},
     FollowedBuffers: {"by_kind": False},
     GossipPGAStrategy: {"lr_compensation": False},
     GracePeriod: {"_early_signals": None, "_patches": lambda _: Patches()},
     LocalSGDStrategy: {"lr_compensation": False, "_longest_period": _longest_period},
+    MeanModel: {"buffers": _buffer_means},
     OptimizerParameters: {"stepped_by": SteppedBy.NOBODY},
+    OuterOptimizer: {"alignment": None},
     OverlapLocalSGDStrategy: {
         "schedule": lambda old: PeriodSchedule(old.period),
         "_longest_period": _longest_period,
@@ -329,7 +371,9 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "_automatic": lambda _: set(),
         "_peak_bytes": lambda _: PeakBytes(),
         "_rounds": lambda _: Rounds([], RoundSettings()),
-        "_scaled_steps": lambda _: {},
+        "_compensation": _compensation,
+        "_observers": _observers,
+        "_optimizer_state": None,
     },
     RankCheckpoints: {"_resumed_at": None, "_unedited": lambda _: {}},
     ReloadWatch: {
@@ -344,11 +388,11 @@ DEFAULTS: dict[type, dict[str, Default]] = {
         "_warns_after": torch.inf,
         "_witness": lambda _: [],
     },
-    Round: {"_check": None},
+    Round: {"codec": _exact_codec, "update": methodcaller("_make_update")},
     Rounds: {
+        "all": lambda old: [*vars(old)["_own"], *filter(None, [vars(old)["_joint"]])],
         "has_origin": lambda old: any(each.origin is not None for each in old),
-        "matchings": lambda _: [],
-        "_bare_meters": lambda _: [],
+        "are_delayed": lambda old: any(each.is_delayed for each in old),
     },
     SavedWeights: {"replacements": lambda _: {}, "swapped_out": lambda _: {}},
     Sampler: {"addresses": None},
@@ -356,7 +400,8 @@ DEFAULTS: dict[type, dict[str, Default]] = {
     ShorteningMeter: {
         "displacements": lambda _: {},
         "_is_needed": lambda _: bool,
-        "_num_fragments": 1,
+        "num_fragments": 1,
+        "_sent": lambda _: Pending(),
     },
     TrafficLog: {"payload": lambda _: Payload(nn.Module()), "pauses": lambda _: PauseTraffic()},
     UnwrappedStrategy: {
@@ -375,16 +420,27 @@ RENAMED: dict[type, dict[str, str]] = {
         "look_cost": "full_cost",
         "spent_on_glances": "spent_on_cheap",
     },
+    ExactMean: {"_flat": "flat"},
+    Exchange: {"begun": "weights"},
     Monitor: {"takes_passes": "_takes_passes"},
+    ShorteningMeter: {"_num_fragments": "num_fragments"},
     UnwrappedStrategy: {"common_model": "averaged_model"},
 }
 """By class, the present name of each attribute that pickles hold under another one."""
+
+RENAMED_METHODS: dict[type, dict[str, str]] = {
+    ParameterAveragingStrategy: {"_is_measured": "compensates"},
+}
+"""Likewise for bound methods, which the unpickler looks up in the class."""
 
 
 def complete_old_pickles() -> None:
     """Let the classes of the tables apply them whenever they are unpickled."""
     for cls in DEFAULTS.keys() | RENAMED.keys():
         cls.__setstate__ = partialmethod(_set_state, cls)  # type: ignore[attr-defined]  # `object` has none
+    for cls, new_names in RENAMED_METHODS.items():
+        for name, new_name in new_names.items():
+            setattr(cls, name, getattr(cls, new_name))
 
 
 def _set_state(self: Any, cls: type[Any], state: Any) -> None:

@@ -31,11 +31,15 @@ from lightning_sgd.callbacks.skip_bad_steps.skips import StepLog
 from lightning_sgd.callbacks.tail_averaging.module_weights import SwappedTensors
 from lightning_sgd.callbacks.tail_averaging.tail_averaging import LoopPatches
 from lightning_sgd.functional.distributed.traffic import PeakBytes
-from lightning_sgd.strategies._averaging.compensation import ScaledStep, ShorteningMeter
+from lightning_sgd.strategies._averaging.codecs import ExactMean
 from lightning_sgd.strategies._averaging.drift_correction import UserClipping
 from lightning_sgd.strategies._averaging.mean_model import MeanModel
-from lightning_sgd.strategies._averaging.round_means import Mean, PackedMean
-from lightning_sgd.strategies._averaging.rounds import Round, Rounds, RoundSettings
+from lightning_sgd.strategies._averaging.round import Round
+from lightning_sgd.strategies._averaging.round_settings import RoundSettings
+from lightning_sgd.strategies._averaging.rounds import Rounds
+from lightning_sgd.strategies._averaging.scaled_step import Kind, ScaledStep
+from lightning_sgd.strategies._averaging.shortening_meter import ShorteningMeter
+from lightning_sgd.strategies._averaging.updates import Exchange
 from lightning_sgd.strategies._checkpoints.saved_weights import SavedWeights
 from lightning_sgd.strategies._core.evaluation import Evaluation
 from lightning_sgd.strategies._core.rank_checkpoints import RankCheckpoints
@@ -90,6 +94,12 @@ MOVED: dict[str, object] = {
     "data.tables.csv_arrow.ArrowCells": _ArrowCells,
     "data.tables.csv_syntax.Layout": Layout,
     "data.tables.notation.Parsed": Parsed,
+    "strategies._averaging.compensation.Kind": Kind,
+    "strategies._averaging.compensation.ScaledStep": ScaledStep,
+    "strategies._averaging.compensation.ShorteningMeter": ShorteningMeter,
+    "strategies._averaging.round_means.Mean": ExactMean,
+    "strategies._averaging.rounds.Round": Round,
+    "strategies._averaging.rounds.RoundSettings": RoundSettings,
     "strategies._base._user_clipping.UserClipping": UserClipping,
     "strategies._base._user_clipping._UserClipping": UserClipping,
     "strategies._base.checkpoints.rank_checkpoints.RankCheckpoints": RankCheckpoints,
@@ -110,10 +120,10 @@ MOVED: dict[str, object] = {
     "strategies._base.rounds.RoundSettings": RoundSettings,
     "strategies._base.rounds.Rounds": Rounds,
     "strategies._base.traffic_log.TrafficLog": TrafficLog,
-    "strategies._comm.round_means.Mean": Mean,
-    "strategies._comm.round_means.PackedMean": PackedMean,
+    "strategies._comm.round_means.Mean": ExactMean,
     "strategies._guards.blend_check.BlendCheck": SimpleNamespace,  # nothing reads it any more
     "strategies._weights.hook_edits.FollowedBuffers": FollowedBuffers,
+    "strategies.overlap_local_sgd.delayed_rounds.Travelling": Exchange,
     "strategies.stochastic_sign.zeroed_entries.ZeroedEntries": SimpleNamespace,  # likewise unread
     # PrioritySampling could leave these subclasses in the checkpoints of 0.1.0.
     "sampling.loss_recorder.Overheard": Tensor,

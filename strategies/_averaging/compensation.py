@@ -1,385 +1,129 @@
-"""Measure how much averaging shortens a step, and raise the learning rate by as much during an update."""
+"""Raise the learning rate during an update by as much as averaging shortens the steps."""
 
 from __future__ import annotations
 
 import math
-import warnings
-from collections.abc import Callable, Iterator, Sequence, Set
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from copy import deepcopy
-from enum import Enum, auto
-from functools import partial
-from inspect import signature
-from itertools import product
-from typing import Any, TypeAlias
+from collections.abc import Callable, Mapping
+from typing import Any
 
-import torch
 from torch import Tensor
-from torch.optim import Optimizer
 
-from lightning_sgd._inputs.validation import warn_no_effect
-from lightning_sgd._run.random_states import random_states_kept
-from lightning_sgd._tensors.devices import to_host
-from lightning_sgd.functional.distributed.lr_compensation import products, sample, shortening
-from lightning_sgd.optimizers.overrides import override, restore
-from lightning_sgd.strategies._averaging.displacement import SampledDisplacement
-
-WEIGHT = 0.1
-"""Of a new ratio in the moving average."""
-
-StartSums: TypeAlias = Callable[[list[float], int], Callable[[], tuple[list[float], int]]]
-"""Starts to sum numbers over all ranks in a step. Its result returns the sums, and the number of replicas."""
-
-RAISE_IT = (
-    "An optimizer that normalizes its step, as Adam does, may need a higher learning rate than under DDP, by up to the "
-    "square root of the number of replicas."
-)
-"""The remedy where the compensation is not available."""
-
-LR = 1e-3
-GRADIENT = 1e-3
-DECAY = 0.5
-NUM_STEPS = 8  # RAdam normalizes from the sixth on
-_PLAIN = {"capturable": False, "fused": False}
-_Settings = dict[str, Any]
+from lightning_sgd.functional.distributed.flat_buffers import unique
+from lightning_sgd.strategies._averaging.observer import Observer
+from lightning_sgd.strategies._averaging.round import Round
+from lightning_sgd.strategies._averaging.rounds import Rounds
+from lightning_sgd.strategies._averaging.scaled_step import ScaledStep
+from lightning_sgd.strategies._averaging.shortening_meter import StartSums
+from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 
 
-class ShorteningMeter:
-    """The measurements of one round. Those of an exchange travel with the next, whose commit updates the factor.
+class Compensation(Observer):
+    """Connects the meters of the rounds, and applies their factors to the optimizers that normalize their steps.
 
     Args:
-        start_sums: ``None`` if there are no other replicas.
-        is_needed: Tells whether any optimizer's steps are compensated, the same on all ranks.
+        start_sums: Shares the measurements; ``None`` on one replica.
+        is_on: Tells whether the factor is wanted. A recovery of Elastic Local SGD can change that.
+        is_requested: Whether the user has asked for it, so that it is reported even if no optimizer needs it.
 
     Attributes:
-        factor: The moving average of the ratio, which is the same on all ranks.
-        sums: This rank's argument of ``shortening``, since it was last sent.
-        displacements: By fragment, those of the present round, if that has no origin and is measured.
+        steps: Scales the steps of each optimizer.
     """
 
     def __init__(
-        self, start_sums: StartSums | None, is_needed: Callable[[], bool], num_fragments: int = 1
+        self,
+        rounds: Rounds,
+        start_sums: StartSums | None = None,
+        *,
+        num_replicas: int = 1,
+        is_on: Callable[[], bool] = bool,  # which returns False
+        is_requested: bool = False,
     ) -> None:
-        self._start_sums = start_sums
-        self._is_needed = is_needed
-        self._num_fragments = num_fragments
-        self.reset()
+        self.steps: dict[OptimizerParameters, ScaledStep] = {}
+        self._rounds = rounds
+        self._largest_factor = math.sqrt(num_replicas)  # a checkpoint may be of more replicas
+        self._is_on = is_on
+        self._is_requested = is_requested
+        for each in rounds.all:
+            each.meter.connect(start_sums, self.is_measured)
 
-    def reset(self, factor: float = 1.0, next_factor: float = 1.0) -> None:
-        """Continue from the given factors, without measurements."""
-        self.factor = factor
-        self.next_factor = next_factor
-        self._receive: Callable[[], tuple[list[float], int]] | None = None
-        self.discard()
+    def is_measured(self) -> bool:
+        """Tell whether an optimizer needs the factor. Under SGD, nothing is sampled or sent for it."""
+        return self._is_on() and any(each.normalizes() for each in self.steps.values())
 
-    def discard(self) -> None:
-        """Drop what this rank has measured and not sent."""
-        self.sums: list[Tensor | float] = [0.0, 0.0]
-        self.displacements: dict[int, SampledDisplacement] = {}
+    def scale(self, replica: OptimizerParameters, *, is_warm: bool) -> Callable[[], None]:
+        """Lengthen the next step of an optimizer, and return what undoes it."""
+        measured = self._rounds[replica]
+        if is_warm and replica.is_shared and not self._rounds.has_origin:
+            measured.meter.begin(measured.tensors)
+        step = self.steps[replica]
+        return step.scale(self._factor(measured), step.kinds())
 
-    def read(self) -> list[float]:
-        """Copy the sums to the host."""
-        found = iter(to_host([x for x in self.sums if isinstance(x, Tensor)]))
-        return [float(next(found, x) if isinstance(x, Tensor) else x) for x in self.sums]
+    def _factor(self, measured: Round) -> float:
+        return min(measured.meter.factor, self._largest_factor)
+
+    def follow(self, replica: OptimizerParameters) -> None:
+        """Leave layers that an optimizer has frozen or unfrozen out of the measurement of the present round."""
+        for each in self._rounds:
+            if replica.is_shared and replica in self._rounds.holders(each):
+                each.meter.displacements = {}  # the update begins a new one
+            each.meter.restrict(set(each.tensors), self._listed(each))
+
+    def _listed(self, measured: Round) -> list[Tensor]:
+        return unique([x for replica in self._rounds.holders(measured) for x in replica.listed])
+
+    def end_measurements(self) -> None:
+        """Drop the present round, because all ranks continue from the same weights."""
+        for each in self._rounds:
+            each.meter.displacements = {}
+
+    def release(self) -> None:
+        for each in self._rounds:
+            for displacement in each.meter.displacements.values():
+                displacement.release()
 
     @property
-    def is_measuring(self) -> bool:
-        """Whether exchanges are measured."""
-        return self._start_sums is not None and self._is_needed()
-
-    def start(self, step: int) -> None:
-        """Send the sums, as an exchange starts; all ranks call this together."""
-        if self._start_sums is not None and self.is_measuring:
-            self._receive = self._start_sums(self.read(), step)
-            self.sums = [0.0, 0.0]
-
-    def wait(self) -> None:
-        """Receive the sums, after the exchange that they have traveled with."""
-        receive, self._receive = self._receive, None
-        if receive is not None:
-            sums, num_replicas = receive()
-            change = (shortening(sums, num_replicas) or self.factor) - self.factor
-            self.next_factor = min(self.factor + WEIGHT * change, math.sqrt(num_replicas))
-
-    def update(self) -> None:
-        """Let the sums that were sent take effect."""
-        self.wait()
-        self.factor = self.next_factor
-
-    def add(self, terms: Tensor) -> None:
-        """Count the ``products`` of a displacement."""
-        pairs = zip(terms, self.sums, strict=True)
-        self.sums = [x + (old.to(x) if isinstance(old, Tensor) else old) for x, old in pairs]
-
-    @contextmanager
-    def committing(
-        self, params: Sequence[Tensor], own: Sequence[Tensor], origin: Sequence[Tensor]
-    ) -> Iterator[None]:
-        """Measure a block that moves the origin to the mean of the replicas' own weights, and update the factor."""
-        self.update()
-        begins = sample(origin, params)
-        ends = sample(own, params)
-        yield
-        means = sample(origin, params)
-        for (dtype, begin), (_, end), (_, mean) in zip(begins, ends, means, strict=True):
-            moved = end - begin.to(dtype)  # the parameters began rounded
-            self.add(products(moved, mean - begin))
-
-    # Rounds without an origin.
-
-    def begin(self, params: Sequence[Tensor]) -> None:
-        """Begin to measure parameters that are equal on all replicas, unless a measurement is under way."""
-        if not self.displacements:
-            for fragment in range(self._num_fragments):
-                self._begin_round(params, fragment)
-
-    def _begin_round(self, params: Sequence[Tensor], fragment: int) -> None:
-        if self.is_measuring:
-            self.displacements[fragment] = SampledDisplacement(
-                params, fragment, self._num_fragments
-            )
-
-    def mixing(self, fragment: int = 0) -> AbstractContextManager[None]:
-        """Leave out of this rank's displacement what a block adds from other replicas."""
-        displacement = self.displacements.get(fragment)
-        return nullcontext() if displacement is None else displacement.mixing()
-
-    def end_round(self, params: Sequence[Tensor], fragment: int = 0) -> None:
-        """Measure a round after its global average, update the factor, and begin the next."""
-        self.update()
-        if (displacement := self.displacements.pop(fragment, None)) is not None:
-            for terms in displacement.products():
-                self.add(terms)
-        self._begin_round(params, fragment)
-
-    def restrict(self, kept: Set[Tensor], listed: Sequence[Tensor]) -> None:
-        """Leave other parameters out of the present round, or drop it if the optimizer no longer lists them."""
-        self.displacements = {k: x for k, x in self.displacements.items() if x.is_among(listed)}
-        for displacement in self.displacements.values():
-            displacement.restrict(kept)
-
-    def saved_samples(self, listed: Sequence[Tensor]) -> list[dict[str, Any] | None]:
-        """Return the state of each fragment's displacement, for parameters that are among ``listed``."""
-        displacements = map(self.displacements.get, range(self._num_fragments))
-        return [None if x is None else x.state_dict(listed) for x in displacements]
-
-    def load_samples(self, states: Iterator[Any], listed: Sequence[Tensor]) -> None:
-        """Take and restore the entries of :meth:`saved_samples`."""
-        count = self._num_fragments
-        for fragment, state in zip(range(count), states, strict=False):
-            if state and (restored := SampledDisplacement.restore(state, listed, fragment, count)):
-                self.displacements[fragment] = restored
-
-
-class Kind(Enum):
-    """The kind of step that a parameter group takes."""
-
-    PROPORTIONAL = auto()  # to the gradient
-    NORMALIZED = auto()
-    NORMALIZED_WITH_DECAY = auto()  # which shrinks the weights by `lr * weight_decay`
-    NORMALIZED_WITH_TENSOR_DECAY = auto()  # likewise, and both may be tensors
-
-
-class _NoCondition(Tensor):
-    """Fails where a compiled step would: in a branch on its value."""
-
-    def __bool__(self) -> bool:
-        raise TypeError
-
-
-class ProbeError(Exception):
-    """An optimizer cannot be probed, or its step cannot be scaled."""
-
-
-def innermost(optimizer: Optimizer) -> Optimizer:
-    """Return the optimizer whose parameter groups a wrapper such as Lookahead shares, or else the given one."""
-    for inner in vars(optimizer).values():
-        is_other = isinstance(inner, Optimizer) and inner is not optimizer
-        if is_other and inner.param_groups is optimizer.param_groups:
-            optimizer = inner
-    return optimizer
-
-
-def probe(optimizer: Optimizer) -> list[Kind]:
-    """Return the kind of step of each parameter group; the optimizer and the random generators stay as they are."""
-    optimizer = innermost(optimizer)
-    variants: list[dict[str, float]] = [{}, {"scale": 10}, {"factor": 2}, {"decay": DECAY}]
-    # A constructor may take anything, such as a model. It runs only if the step needs it, as Adagrad's does.
-    # Some fused optimizers run only on the device of the parameters.
-    groups = optimizer.param_groups
-    failure = None
-    if any(group.get("lr") is None for group in groups):
-        raise ProbeError("its `lr` is None. Set it, for Adafactor with `relative_step=False`")
-    devices = [torch.device("cpu"), *(x.device for group in groups for x in group["params"][:1])]
-    for device, build in product(dict.fromkeys(devices), [_copy_attributes, _construct]):
-        with random_states_kept([device]), warnings.catch_warnings(), torch.device("cpu"):
-            warnings.simplefilter("ignore")
-            run = partial(_last_steps, optimizer, groups, partial(build, type(optimizer)), device)
-            decaying = Kind.NORMALIZED_WITH_DECAY
-            try:
-                runs = [run(**each) for each in variants]
-            except Exception as error:  # of foreign code
-                failure = error
-                continue
-            if all(isinstance(group["lr"], Tensor) for group in groups):
-                with suppress(Exception), torch.compiler.set_stance("force_eager"):
-                    run(decay=torch.tensor(DECAY).as_subclass(_NoCondition))
-                    decaying = Kind.NORMALIZED_WITH_TENSOR_DECAY
-            return [_classify(decaying, *steps) for steps in zip(*runs, strict=True)]
-    raise ProbeError(f"a small copy of it raised {failure!r}") from failure
-
-
-def _classify(
-    decaying: Kind, plain: Tensor, steeper: Tensor, doubled: Tensor, decayed: Tensor
-) -> Kind:
-    if steeper.norm() > 10**0.5 * plain.norm():
-        return Kind.PROPORTIONAL
-    if not (doubled - 2 * plain).norm() < 0.1 * plain.norm():
-        raise ProbeError("its step is not proportional to the `lr` of its parameter groups")
-    decay = LR * DECAY * _pattern(plain.shape, 0)
-    is_decoupled = (plain - decayed - decay).norm() < 0.1 * decay.norm()
-    return decaying if is_decoupled else Kind.NORMALIZED
-
-
-def _last_steps(
-    optimizer: Optimizer,
-    param_groups: list[_Settings],
-    build: Callable[..., Optimizer],
-    device: torch.device,
-    scale: float = 1,
-    factor: float = 1,
-    decay: float | Tensor = 0.0,
-) -> list[Tensor]:
-    """Return each group's last step, with ``scale`` on all gradients and ``factor`` on the last learning rate."""
-    torch.default_generator.manual_seed(0)
-    changes = {"lr": LR, "weight_decay": decay, **_PLAIN}
-    params = []
-    groups = []
-    for group in param_groups:
-        num_dims = max((param.dim() for param in group["params"]), default=2)
-        params.append(
-            torch.nn.Parameter(_pattern(torch.Size([4] * max(1, num_dims)), 0).to(device))
-        )
-        groups.append(_settings(group, changes) | {"params": params[-1:]})
-        groups[-1].pop("param_names", None)
-    defaults, attributes = (_settings(x, changes) for x in (optimizer.defaults, vars(optimizer)))
-    twin = build(groups, defaults, attributes)
-
-    def closure(step: int) -> Any:
-        for param in params:
-            pattern = _pattern(param.shape, 1) + _pattern(param.shape, step) / 2
-            param.grad = scale * GRADIENT * pattern.to(device)
-        for group in twin.param_groups if step == NUM_STEPS else ():
-            group["lr"] = group["lr"] * factor  # in the closure, as in training
-        return torch.ones(())
-
-    take_step: Any = twin.step
-    if getattr(take_step, "hooked", False):  # torch's wrapper would run the user's global hooks
-        take_step = partial(take_step.__wrapped__, twin)
-    for step in range(1, NUM_STEPS + 1):
-        before = [param.detach().clone() for param in params]
-        take_step(partial(closure, step))
-    if any(group["lr"] != LR * factor for group in twin.param_groups):
-        raise ValueError("The optimizer sets its own learning rate.")
-    return [(param.detach() - old).cpu() for param, old in zip(params, before, strict=True)]
-
-
-def _copy_attributes(
-    cls: type[Optimizer], groups: list[_Settings], defaults: _Settings, attributes: _Settings
-) -> Optimizer:
-    twin = object.__new__(cls)
-    Optimizer.__setstate__(twin, attributes | {"defaults": {}})  # as `copy.copy` fills a new one
-    Optimizer.__init__(twin, groups, defaults)
-    return twin
-
-
-def _construct(
-    cls: type[Optimizer], groups: list[_Settings], defaults: _Settings, attributes: _Settings
-) -> Optimizer:
-    known = attributes | defaults
-    _, *names = signature(cls).parameters
-    return cls(groups, **{name: known[name] for name in names if name in known})
-
-
-def _settings(given: _Settings, changes: _Settings) -> _Settings:
-    kept = {key: deepcopy(x) for key, x in given.items() if _is_setting(x)}
-    return kept | {key: x for key, x in changes.items() if given.get(key) is not None}
-
-
-def _is_setting(value: object) -> bool:
-    """Tell a hyperparameter from weights, state and other objects that the twin must not share."""
-    if isinstance(value, tuple | list):
-        return all(map(_is_setting, value))
-    return value is None or isinstance(value, int | float | str | Enum | torch.dtype)
-
-
-def _pattern(shape: torch.Size, seed: int) -> Tensor:
-    return torch.randn(shape, generator=torch.Generator().manual_seed(seed), dtype=torch.float32)
-
-
-class ScaledStep:
-    """Scales the steps of one optimizer.
-
-    Args:
-        warns: Whether to warn if the optimizer cannot be probed.
-
-    Attributes:
-        failure: Why the last probe has failed; empty if it has not.
-    """
-
-    def __init__(self, optimizer: Optimizer, *, warns: bool = True) -> None:
-        self.optimizer = optimizer
-        self.failure = ""
-        self._warns = warns
-        self._kinds: list[Kind] = []
-        self._lrs: dict[tuple[int, torch.device], Tensor] = {}
-
-    def kinds(self) -> list[Kind]:
-        """Return the kind of step of each parameter group, probed whenever their number has changed."""
-        if len(self._kinds) != (num_groups := len(self.optimizer.param_groups)):
-            try:
-                self._kinds = probe(self.optimizer)
-            except ProbeError as error:
-                self._kinds = [Kind.PROPORTIONAL] * num_groups
-                self.failure = str(error)
-                if self._warns:
-                    name = type(self.optimizer).__name__
-                    warn_no_effect(
-                        f"`lr_compensation` has no effect on {name}, because {error}. {RAISE_IT}"
-                    )
-        return self._kinds
-
-    def normalizes(self) -> bool:
-        """Tell whether any parameter group normalizes its step."""
-        return any(kind != Kind.PROPORTIONAL for kind in self.kinds())
+    def is_reported(self) -> bool:
+        """Whether the factor is applied, or was asked for."""
+        return (self._is_requested and self._is_on()) or self.is_measured()
 
     def describe(self) -> str:
-        """Say what the probe has decided."""
-        name = type(self.optimizer).__name__
-        kinds = self.kinds()
-        if not self.normalizes():
-            return f"not compensated for {name}"
-        count = len(kinds) - kinds.count(Kind.PROPORTIONAL)
-        if count < len(kinds):
-            return f"compensated for {name} in {count} of {len(kinds)} groups"
-        return f"compensated for {name}"
+        """Continue the start message."""
+        if not self.is_reported:
+            return ""
+        decisions = dict.fromkeys(each.describe() for each in self.steps.values())
+        return f". The learning rate is {', '.join(decisions)}"
 
-    def scale(self, factor: float, kinds: Sequence[Kind] | None = None) -> Callable[[], None]:
-        """Scale all groups, and return what undoes it; given their kinds, only normalized steps, without decay."""
-        groups = self.optimizer.param_groups
-        settings = []
-        for index, kind in enumerate(kinds or [Kind.NORMALIZED] * len(groups)):
-            group = groups[index]
-            values = {} if kind == Kind.PROPORTIONAL else {"lr": group["lr"] * factor}
-            if isinstance(lr := values.get("lr"), Tensor) and not lr.requires_grad:
-                # At one address, for CUDA graphs. Not in the user's tensor, which groups may share.
-                values["lr"] = self._lrs.setdefault((index, lr.device), lr).copy_(lr)
-            if kind in (Kind.NORMALIZED_WITH_DECAY, Kind.NORMALIZED_WITH_TENSOR_DECAY):
-                values["weight_decay"] = group["weight_decay"] / factor
-            if kind == Kind.NORMALIZED_WITH_TENSOR_DECAY:  # each new float would be compiled anew
-                values["weight_decay"] = torch.as_tensor(values["weight_decay"])
-            settings.append(values)
-        # A hook of the optimizer may set the next learning rate.
-        return partial(
-            restore, self.optimizer, override(self.optimizer, settings), keeps_writes=True
-        )
+    def metrics(self) -> dict[str, float]:
+        """Return the largest factor of all optimizers."""
+        if not self.is_reported:
+            return {}
+        scaled = [self._rounds[replica] for replica, x in self.steps.items() if x.normalizes()]
+        return {"comm/lr_factor": max(map(self._factor, scaled), default=1.0)}
+
+    def shared_state(self) -> dict[str, Any]:
+        if not self.is_measured():
+            return {}
+        return {"lr_factors": [[x.meter.factor, x.meter.next_factor] for x in self._rounds]}
+
+    def load_shared_state(self, state: Mapping[str, Any]) -> None:
+        for each, factors in zip(self._rounds, state.get("lr_factors", ()), strict=False):
+            each.meter.set_factors(*factors)
+
+    def own_state(self) -> dict[str, Any]:
+        if not self.is_measured():
+            return {}
+        samples = (each.meter.saved_samples(self._listed(each)) for each in self._rounds)
+        return {
+            "lr_sums": [each.meter.read() for each in self._rounds],
+            "lr_samples": [saved for of_round in samples for saved in of_round],
+        }
+
+    def load_own_state(self, state: Mapping[str, Any]) -> None:
+        sums = state.get("lr_sums", ())
+        for each, (own, with_mean, *old) in zip(self._rounds, sums, strict=False):
+            # The quantizers of 0.5.0 were biased, and it measured their gain.
+            gain = min(max(old[1] / old[0], 0.5), 1.0) if old and old[0] else 1.0
+            each.meter.sums = [gain**2 * own, with_mean]
+        samples = iter(() if self._rounds.has_origin else state.get("lr_samples", ()))
+        for each in self._rounds:
+            each.meter.load_samples(samples, self._listed(each))

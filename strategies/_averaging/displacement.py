@@ -32,6 +32,7 @@ class SampledDisplacement:
         self._num_fragments = num_fragments
         self._addresses: list[int] = []
         self._coordinates: StridedSample | None = None
+        self._before_mixing: list[Tensor] | None = None
         self._begin = self._read()
         self._mixed = [torch.zeros_like(x) for x in self._begin]
         self.release()
@@ -56,10 +57,17 @@ class SampledDisplacement:
 
     @contextmanager
     def mixing(self) -> Iterator[None]:
-        """Attribute what a block changes to the exchange with other replicas."""
+        """Attribute what a block changes to the exchange with other replicas; an inner block ends an outer one."""
         addresses = self._addresses
-        before = self._read()
+        if self._before_mixing is None:
+            self._before_mixing = self._read()
         yield
+        self._end_mixing(addresses)
+
+    def _end_mixing(self, addresses: list[int]) -> None:
+        before, self._before_mixing = self._before_mixing, None
+        if before is None:
+            return
         for mixed, old, new in zip(self._mixed, before, self._read(), strict=True):
             mixed.add_(new - old)
         # If each step assigns new memory to the parameters, the old one must not be kept.

@@ -14,6 +14,7 @@ from torch import Tensor
 from lightning_sgd._run.finding import Finding, same_data
 from lightning_sgd._tensors.devices import spare_bytes
 from lightning_sgd.strategies._averaging.drift_correction import DriftCorrection, UserClipping
+from lightning_sgd.strategies._averaging.observer import Observer
 from lightning_sgd.strategies._averaging.skew_meter import SkewMeter
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.replica_groups import Counterparts
@@ -62,7 +63,7 @@ class Verdict(NamedTuple):
     obstacle: str | None
 
 
-class DriftControl:
+class DriftControl(Observer):
     """The corrections of a rank, and the measurements that turn them on. All ranks call its methods together.
 
     Args:
@@ -142,8 +143,8 @@ class DriftControl:
             if any(x.grad is not None and x.grad.layout != torch.strided for x in replica.tensors):
                 self._seen[replica.index].add(Obstacle.SPARSE)
 
-    def at_boundary(self, replica: OptimizerParameters) -> None:
-        """Exchange the corrections or the measurements, after the round that ends a period."""
+    def after_period(self, replica: OptimizerParameters, number: int) -> None:
+        """Exchange the corrections or the measurements."""
         if (correction := self.corrections.get(replica.index)) is not None:
             correction.update()
         elif self._is_measured(replica) and self._meters[replica.index].at_boundary():
@@ -189,7 +190,7 @@ class DriftControl:
         for meter in self._meters.values():
             meter.wait()
         for correction in self.corrections.values():
-            correction.wait()
+            correction.pending.wait()
 
     def restart(self, reloaded: Set[Tensor]) -> None:
         """Let the corrections of some parameters start from zero."""

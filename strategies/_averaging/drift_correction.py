@@ -23,6 +23,7 @@ from lightning_sgd.functional.distributed.drift_correction import (
 from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers
 from lightning_sgd.optimizers.versions import Version
 from lightning_sgd.strategies._comm.collectives import Purpose
+from lightning_sgd.strategies._comm.in_flight import Pending
 from lightning_sgd.strategies._comm.replica_groups import Counterparts
 from lightning_sgd.strategies._core.step import Phase, Step
 from lightning_sgd.strategies._guards.gradient_hooks import user_hooks
@@ -47,6 +48,9 @@ class DriftCorrection:
     Args:
         is_delayed: Whether an exchange travels during the next round.
         is_forced: Whether the user has asked for it. A sparse gradient is then an error, and otherwise left as it is.
+
+    Attributes:
+        pending: The last exchange, until the next boundary applies it.
     """
 
     def __init__(
@@ -61,8 +65,7 @@ class DriftCorrection:
         self.replica = replica
         self._is_delayed = is_delayed
         self._is_forced = is_forced
-        self._receive: Callable[[], _Exchanged] | None = None
-        self._arrived: _Exchanged | None = None
+        self.pending: Pending[_Exchanged] = Pending()
         self._reset()
 
     def _reset(self) -> None:
@@ -75,13 +78,13 @@ class DriftCorrection:
     def _follow(self) -> None:
         """Allocate for the trainable parameters; those that were just unfrozen start from zero."""
         if not self._totals.holds(tensors := self.replica.tensors):
-            self._take_arrived()  # which has the layout of the earlier parameters
+            self.pending.take()  # which has the layout of the earlier parameters
             self._corrections = _carried_over(self._corrections, tensors)
             self._totals = _carried_over(self._totals, tensors)
 
     def restart(self, reloaded: Set[Tensor]) -> None:
         """Let some parameters start from zero."""
-        self._take_arrived()  # which may have gradients at the earlier weights
+        self.pending.take()  # which may have gradients at the earlier weights
         if reloaded >= set(self.replica.tensors):
             self._reset()
         for flat in self._corrections, self._totals:
@@ -151,35 +154,20 @@ class DriftCorrection:
     def _start(self, gradients: list[Tensor]) -> None:
         peers = self.peers
         step = self.replica.num_steps
-        pending = []
+        means = []
         for packed, total in zip(gradients, self._totals.buffers, strict=True):
             combine = partial(mean_of_parts, dtype=total.dtype)
-            pending.append(peers.start_packed(packed.clone(), combine, Purpose.GRADIENTS, step))
+            means.append(peers.start_packed(packed.clone(), combine, Purpose.GRADIENTS, step))
         used = [param in self._used for param in self.replica.tensors]
-        receive_used = peers.start_numbers(torch.tensor(used, dtype=torch.uint8), step)
+        is_used = peers.start_numbers(torch.tensor(used, dtype=torch.uint8), step)
         self._used = set()
-
-        def receive() -> _Exchanged:
-            means = [peers.wait_packed(each) for each in pending]
-            return _Exchanged(gradients, means, receive_used())
-
-        self._receive = receive
-
-    def wait(self) -> None:
-        """Wait for the exchange in the background; the corrections stay as they are until the next boundary."""
-        if (receive := self._receive) is not None:
-            self._receive = None  # also if it fails
-            self._arrived = receive()
-
-    def _take_arrived(self) -> _Exchanged | None:
-        self.wait()
-        arrived = self._arrived
-        self._arrived = None
-        return arrived
+        self.pending = Pending(
+            lambda: _Exchanged(gradients, [each.get() for each in means], is_used.get())
+        )
 
     def _commit(self) -> None:
         """Replace the corrections by those of the last exchange, if there is one."""
-        if (arrived := self._take_arrived()) is None:
+        if (arrived := self.pending.take()) is None:
             return
         slices = self.peers.slices
         buffers = self._corrections.buffers
@@ -195,17 +183,18 @@ class DriftCorrection:
         """Return the state. Ranks of an unsharded replica have equal buffers, and each stores one slice."""
         buffers = [*self._corrections.buffers, *self._totals.buffers]
         params = self.replica.tensors
+        arrived = self.pending.result
         return {
             "slices": [self.peers.slices.wire(buffer) for buffer in buffers],
             "num_summed": self._num_summed,
             "used": positions(list(self._used), params),
             "active": positions(list(self._active), params),
-            "arrived": None if self._arrived is None else self._arrived._asdict(),
+            "arrived": None if arrived is None else arrived._asdict(),
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore :meth:`state_dict`, or start from zero if it is empty. All ranks call this together."""
-        self._take_arrived()
+        self.pending.take()
         self._reset()
         if not state.get("slices"):
             return
@@ -217,7 +206,7 @@ class DriftCorrection:
         self._used = {self.replica.tensors[index] for index in state["used"]}
         self._active = {self.replica.tensors[index] for index in state["active"]}
         if self._is_delayed and (arrived := state.get("arrived")) is not None:
-            self._arrived = _Exchanged(**arrived)
+            self.pending = Pending(result=_Exchanged(**arrived))
 
 
 def _carried_over(old: FlatBuffers, tensors: list[Tensor]) -> FlatBuffers:

@@ -26,6 +26,7 @@ from lightning_sgd.callbacks._monitoring.extra_batches import (
     obstacle_to_extra_batches,
     spread_batches,
 )
+from lightning_sgd.strategies._averaging.observer import Observer
 
 NUM_BATCHES = 32
 """More than the 19 whose mean is as precise as running statistics with torch's momentum of 0.1."""
@@ -34,7 +35,7 @@ MAX_KEPT_BYTES = 2**25
 """Size of the latest batches that are kept from a stream, unless a single one is larger."""
 
 
-class FreshStatistics:
+class FreshStatistics(Observer):
     """Estimates this rank's batch statistics by extra forward passes, which leave no trace in training.
 
     Args:
@@ -115,14 +116,15 @@ class FreshStatistics:
         """Free the kept batches."""
         self._kept.clear()
 
-    def state_dict(self) -> dict[str, Any]:
+    def own_state(self) -> dict[str, Any]:
         """Return the latest estimate, and the hooks that extra batches must pass."""
-        return {"values": self._values, "preprocessing": sorted(self._preprocessing)}
+        saved = {"values": self._values, "preprocessing": sorted(self._preprocessing)}
+        return {"batch_statistics": saved}
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore :meth:`state_dict`."""
-        self._values = dict(state["values"])
-        self._preprocessing.update(state["preprocessing"])
+    def load_own_state(self, state: Mapping[str, Any]) -> None:
+        if (saved := state.get("batch_statistics")) is not None:
+            self._values = dict(saved["values"])
+            self._preprocessing.update(saved["preprocessing"])
 
 
 def _warn(reason: str) -> None:

@@ -14,8 +14,9 @@ from torch.optim import Adagrad, Adam, AdamW, NAdam, Optimizer, RAdam, RMSprop
 from lightning_sgd._tensors.devices import to_host, upload
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
 from lightning_sgd.functional.distributed.second_moments import Marginals
-from lightning_sgd.strategies._averaging.compensation import innermost
+from lightning_sgd.strategies._averaging.scaled_step import innermost
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
+from lightning_sgd.strategies._comm.in_flight import Pending
 from lightning_sgd.strategies._comm.replica_groups import Counterparts, ReplicaGroup
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 
@@ -103,10 +104,9 @@ class MomentMatching:
         self._is_compressed = is_compressed
         self._is_delayed = is_delayed
         self._started_at = 0
-        # Of the pending exchange: each moment's step count as it started, what waits for it, and then its result.
+        # Of the pending exchange: each moment's step count as it started, and the changes of the sums.
         self._steps: list[int] = []
-        self._receive: Callable[[], Tensor] | None = None
-        self._changes: Tensor | None = None
+        self.changes: Pending[Tensor] = Pending()
         replica.on_change.append(self._drop)
 
     def at_boundary(self) -> None:
@@ -122,12 +122,6 @@ class MomentMatching:
             if not self._is_delayed:
                 self._apply(moments, sums)
 
-    def wait(self) -> None:
-        """Wait for the exchange in the background; the moments stay as they are."""
-        if (receive := self._receive) is not None:
-            self._receive = None  # also if it fails
-            self._changes = receive()
-
     def _start(self, moments: Sequence[Moment]) -> Tensor:
         """Start the exchange, and return this replica's sums."""
         marginals = self._marginals(moments)
@@ -141,22 +135,21 @@ class MomentMatching:
         own = torch.cat([sums.nan_to_num(0.0, 0.0).clamp(max=_LARGEST), _like(grown, sums)])
         if self._is_compressed:
             own = own.bfloat16()
-        receive_mean = self._start_packed(own) if self._is_compressed else self._start_exact(own)
+        pending = self._start_packed(own) if self._is_compressed else self._start_exact(own)
 
-        def receive() -> Tensor:
+        def changes(mean: Tensor) -> Tensor:
             # Relative to the rounded values, so that rounding does not hold back a moment that changes slowly.
             sizes = [len(sums), len(moments)]
             own_sums, own_grown = own.to(sums.dtype).split_with_sizes(sizes)
-            mean_sums, mean_grown = receive_mean().to(sums.dtype).split_with_sizes(sizes)
+            mean_sums, mean_grown = mean.to(sums.dtype).split_with_sizes(sizes)
             portions = marginals.spread((own_grown / mean_grown).nan_to_num(0.0))
             return portions * mean_sums - own_sums
 
-        self._receive = receive
+        self.changes = pending.then(changes)
         return sums
 
     def _apply(self, moments: Sequence[Moment], sums: Tensor | None = None) -> None:
-        self.wait()
-        changes = self._changes
+        changes = self.changes.take()
         steps = self._steps
         self._drop()
         # The optimizer may have been replaced by one of another kind.
@@ -177,8 +170,7 @@ class MomentMatching:
         marginals.match_(tensors, sums, torch.maximum(sums + changes, lowest))
 
     def _drop(self, *_: object) -> None:
-        self.wait()
-        self._changes = None
+        self.changes.take()
         self._steps = []
 
     def _marginals(self, moments: Sequence[Moment]) -> Marginals:
@@ -192,21 +184,15 @@ class MomentMatching:
         self._inside.mean_([sums], Purpose.STATE, self.replica.num_steps)
         return sums.mul_(self._inside.num_ranks)
 
-    def _start_exact(self, values: Tensor) -> Callable[[], Tensor]:
+    def _start_exact(self, values: Tensor) -> Pending[Tensor]:
         flat = FlatBuffers([values])
         flat.pack()
-        if not self._is_delayed:
-            self._peers.all_reduce_mean(flat, Purpose.STATE, self.replica.num_steps)
-            return lambda: flat.views[0]
-        pending = self._peers.all_reduce_mean_async(flat, self.replica.num_steps)
+        if self._is_delayed:
+            return self._peers.start_mean(flat, self.replica.num_steps).then(lambda x: x.views[0])
+        self._peers.all_reduce_mean(flat, Purpose.STATE, self.replica.num_steps)
+        return Pending(result=flat.views[0])
 
-        def receive() -> Tensor:
-            self._peers.wait_mean(pending)
-            return flat.views[0]
-
-        return receive
-
-    def _start_packed(self, values: Tensor) -> Callable[[], Tensor]:
+    def _start_packed(self, values: Tensor) -> Pending[Tensor]:
         """Start to average bfloat16 values in float32. Each rank of a replica sends one slice."""
         peers = cast("Counterparts", self._peers)
         inside = self._inside
@@ -216,25 +202,29 @@ class MomentMatching:
         rows = padded.view(num_slices, peers.num_ranks, -1)[0 if inside is None else inside.rank]
         pending = peers.start_packed(rows.clone().view(torch.uint8), _mean_row, Purpose.STATE, step)
 
-        def receive() -> Tensor:
-            mean = upload(peers.wait_packed(pending).flatten(), values.device)
+        def join(mine: Tensor) -> Tensor:
+            mean = upload(mine.flatten(), values.device)
             if inside is not None:
                 inside.meet(Purpose.STATE, step)
                 mean = inside.join(mean, Purpose.STATE, step)
             return mean.view(torch.bfloat16)[: len(values)]
 
-        return receive
+        return pending.then(join)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the step of the last exchange, and its result if that has arrived and not been applied."""
-        return {"started_at": self._started_at, "changes": self._changes, "steps": self._steps}
+        return {
+            "started_at": self._started_at,
+            "changes": self.changes.result,
+            "steps": self._steps,
+        }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore :meth:`state_dict`."""
         self._drop()
         self._started_at = state["started_at"]
         self._steps = list(state["steps"])
-        self._changes = state["changes"]
+        self.changes = Pending(result=state["changes"])
 
 
 def _steps_of(moments: Sequence[Moment]) -> list[int]:

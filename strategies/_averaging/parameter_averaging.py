@@ -3,49 +3,39 @@
 from __future__ import annotations
 
 import math
-import sys
 from abc import ABC
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
-from lightning.pytorch.utilities import rank_zero_info, rank_zero_warn
+from lightning.pytorch.utilities import rank_zero_info
 from torch import Tensor, nn
 
-from lightning_sgd._inputs.validation import (
-    Words,
-    expect,
-    expect_one_of,
-    expect_whole,
-    warn_no_effect,
-)
+from lightning_sgd._inputs.validation import Words, expect
 from lightning_sgd._lightning.loops import skips_backward
-from lightning_sgd._planning.round_costs import MAX_PRODUCT, MIN_REPLICAS, advised_periods
+from lightning_sgd._planning.round_costs import MIN_REPLICAS
 from lightning_sgd._run.finding import Finding
 from lightning_sgd._run.message import MessageLike, detail
 from lightning_sgd.callbacks._monitoring.batch_norms import batch_norms
-from lightning_sgd.functional.distributed.local_sgd import PeriodSchedule
-from lightning_sgd.functional.distributed.outer_optimizer import (
-    MakeOptimizer,
-    OuterOptimizerName,
-    describe_outer_step,
-    due_fragments,
-    read_outer_optimizer,
-)
-from lightning_sgd.functional.distributed.quantization import Compression
 from lightning_sgd.functional.distributed.traffic import PeakBytes
-from lightning_sgd.strategies._averaging.choices import Auto, SavedRun, saved_run
-from lightning_sgd.strategies._averaging.compensation import RAISE_IT, ScaledStep
+from lightning_sgd.strategies._averaging.choices import ScheduledStrategy
+from lightning_sgd.strategies._averaging.compensation import Compensation
 from lightning_sgd.strategies._averaging.drift_control import NUM_KEPT_COPIES, DriftControl
 from lightning_sgd.strategies._averaging.fresh_statistics import FreshStatistics
 from lightning_sgd.strategies._averaging.gradient_means import average_gradients, average_inside
-from lightning_sgd.strategies._averaging.mean_model import (
-    BufferPolicy,
-    MeanModel,
-    OptimizerStatePolicy,
+from lightning_sgd.strategies._averaging.mean_model import MeanModel
+from lightning_sgd.strategies._averaging.moment_matching import MomentMatching
+from lightning_sgd.strategies._averaging.observer import Observer
+from lightning_sgd.strategies._averaging.optimizer_state import (
+    AveragedState,
+    MatchedState,
+    ResetState,
 )
-from lightning_sgd.strategies._averaging.moment_matching import MomentMatching, second_moments
-from lightning_sgd.strategies._averaging.rounds import Rounds, RoundSettings, refuse_on_shards
+from lightning_sgd.strategies._averaging.round import Round
+from lightning_sgd.strategies._averaging.round_settings import Peers, RoundSettings
+from lightning_sgd.strategies._averaging.rounds import Rounds
+from lightning_sgd.strategies._averaging.scaled_step import ScaledStep
+from lightning_sgd.strategies._averaging.shortening_meter import StartSums
 from lightning_sgd.strategies._checkpoints import contents
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import short_hash
@@ -56,9 +46,10 @@ from lightning_sgd.strategies._comm.replica_groups import (
     side_connection,
 )
 from lightning_sgd.strategies._core.step import Phase
-from lightning_sgd.strategies._core.unwrapped import InitialWeights, StartMethod, UnwrappedStrategy
+from lightning_sgd.strategies._core.unwrapped import InitialWeights, StartMethod
 from lightning_sgd.strategies._guards.optimizer_checks import MasterWeightCheck, SharedUpdateCheck
 from lightning_sgd.strategies._guards.reload_watch import ReloadWatch
+from lightning_sgd.strategies._guards.requirements import refuse_outer_on_shards
 from lightning_sgd.strategies._weights.agreement import verify_trainable
 from lightning_sgd.strategies._weights.buffers import FollowedBuffers
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters
@@ -70,177 +61,53 @@ if TYPE_CHECKING:
 __all__ = ["InitialWeights", "ParameterAveragingStrategy", "StartMethod"]
 
 
-class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
+class ParameterAveragingStrategy(ScheduledStrategy, ABC):
     """Trains one model per replica, without a wrapper; gradients are averaged only inside a replica.
 
     A subclass says what happens after an optimizer step (:meth:`after_step`), mostly by calling :meth:`average`. This
-    class owns the mean of the models, with buffers and optimizer state, and what each rank needs to resume.
-
-    Args:
-        buffers: What happens to buffers when models are averaged.
-        optimizer_state: What happens to each rank's optimizer state in a round.
-        lr_compensation: Whether to lengthen normalized steps by as much as averaging shortens them.
-        drift_correction: Whether to correct each gradient by its replica's deviation from the mean.
-        **settings: Those of the base class.
-
-    Attributes:
-        state_policy: The ``optimizer_state`` of this run; :meth:`choose` decides it if the argument is ``auto``.
-        lr_compensation: Likewise.
-        drift_correction: Likewise; it stays ``auto`` in a run that decides by measurement.
+    class creates the rounds and their observers, the mean of the models, and what each rank needs to resume.
     """
 
     averaged_model: MeanModel | None
-    compression: Compression | None = None
-    make_outer: MakeOptimizer | None = None
-    drift_correction: bool | Auto = False
-    period: int | dict[int, int] | None = None
     _has_changed = False  # whether this step has frozen or unfrozen a layer
     _drift: DriftControl | None = None
-    warmup_steps = 0
-    fragments = 1
     _takes_shards = True
+
+    _is_blocking = True
+    """Whether a round leaves equal weights, and a period equal buffers."""
 
     against_sync_batchnorm = "That suffices: the running statistics are averaged by default."
 
-    def __init__(
-        self,
-        *,
-        buffers: BufferPolicy,
-        optimizer_state: OptimizerStatePolicy | Auto,
-        lr_compensation: bool | Auto = False,
-        drift_correction: bool | Auto = False,
-        **settings: Any,
-    ) -> None:
+    def __init__(self, **settings: Any) -> None:
         super().__init__(**settings)
-        expect_one_of(buffers, BufferPolicy, "buffers", "The default is 'auto'.")
-        remedy = "The default is 'auto'."
-        expect_one_of(optimizer_state, OptimizerStatePolicy | Auto, "optimizer_state", remedy)
-        switches = {"lr_compensation": lr_compensation, "drift_correction": drift_correction}
-        remedy = "Write True and False without quotes."
-        for name, value in switches.items():
-            is_valid = isinstance(value, bool) or value == "auto"
-            expect(is_valid, name, "True, False or 'auto'", value, remedy)
-        given = {"optimizer_state": optimizer_state, **switches}
-        self._automatic = {name for name, value in given.items() if value == "auto"}
-        self.buffer_policy = buffers
-        self.state_policy: OptimizerStatePolicy = (
-            "keep" if optimizer_state == "auto" else optimizer_state
-        )
-        self.lr_compensation = lr_compensation is True
-        self.drift_correction = drift_correction is True
         self._rounds = Rounds([], RoundSettings())
+        self._compensation = Compensation(self._rounds)
+        self._optimizer_state: Observer | None = None
+        self._observers: list[Observer] = []
         self._peak_bytes = PeakBytes()
-        self._scaled_steps: dict[OptimizerParameters, ScaledStep] = {}
 
-    def _set_rounds(
-        self,
-        period: int | dict[int, int] | None,
-        outer: OuterOptimizerName | MakeOptimizer,
-        outer_lr: float | None,
-        fragments: int,
-        compression: Compression | None,
-    ) -> None:
-        self.make_outer = read_outer_optimizer(outer, outer_lr)
-        if self.make_outer is not None and self.lr_compensation:
-            self.lr_compensation = False
-            warn_no_effect(
-                "`lr_compensation` has no effect with an outer optimizer, which does not reduce the effective "
-                "learning rate."
-            )
-        if outer_lr is not None and outer not in ("nesterov", "adam"):
-            warn_no_effect("`outer_lr` applies only to 'nesterov' and 'adam'; remove it.")
-        expect_whole(fragments, 1, "fragments", "The default is 1.")
-        self.outer_lr = outer_lr
-        self.fragments = fragments
-        self.compression = compression
-        self._set_period(period)
-        if compression is not None:
-            remedy = "Omit it to send 32 bits per weight."
-            expect_one_of(compression, Compression, "compression", remedy)
-        if period is None:
-            expected = "'average' without a period"
-            remedy = "Set a period, such as 8."
-            expect(self.make_outer is None, "outer_optimizer", expected, outer, remedy)
-            remedy = "Only rounds are compressed, not the final average. Set a period, such as 32."
-            expect(compression is None, "compression", "null without a period", compression, remedy)
-        remedy = "Raise the period, or lower the number of fragments."
-        fits = fragments == 1 or (isinstance(period, int) and fragments <= period)
-        expect(fits, "fragments", "1, or at most `period` if that is constant", fragments, remedy)
-        self._choose_for_rounds({})
+    def after_step(self, replica: OptimizerParameters) -> None:
+        """Average a fragment of the models if its period has ended."""
+        if replica.num_steps <= self.warmup_steps:
+            replica.share()
+        elif (fragment := self._due_fragment(replica)) is not None:
+            self.average(replica, fragment)
+        self._peak_bytes.end_step(self.traffic)
 
-    def _set_period(self, period: int | dict[int, int] | None) -> None:
-        self.period = period
-        self.schedule = PeriodSchedule(period)
-        self._longest_period = longest_period(self.schedule, self.fragments)
+    def average(self, replica: OptimizerParameters, fragment: int = 0) -> None:
+        """Run the round of a fragment, and then its observers; all ranks call this together."""
+        self._rounds.synchronize(replica, fragment)
+        self._after_round(replica, fragment)
 
-    def _due_fragment(self, replica: OptimizerParameters) -> int | None:
-        """Return the fragment whose period has ended with this step, if any."""
-        if self.fragments == 1:
-            return 0 if self.schedule.is_due(replica.num_steps, replica.num_since) else None
-        step = replica.num_steps - self.warmup_steps
-        period = self.schedule.table[0]
-        return next(iter(due_fragments(step, period or 1, self.fragments)), None)
-
-    def _describe_exchange(self) -> str:
-        parts = f" in {self.fragments} fragments" if self.fragments > 1 else ""
-        return parts if self.compression is None else f"{parts} as {self.compression}"
-
-    def _describe_rounds(self) -> str:
-        table = self.schedule.table.items()
-        (_, first), *later = table
-        every = "step" if first == 1 else f"{first} steps"
-        if later:
-            every = ", ".join(f"{h} steps from step {k}" for k, h in table)
-        outer = "" if self.make_outer is None else f", then {describe_outer_step(self.make_outer)}"
-        return f"averaged every {every}{self._describe_exchange()}{outer}"
-
-    def _expect_period(self) -> None:
-        """Reject what acts at the end of a period, if there is none."""
-        if self.period is not None:
-            return
-        remedy = "It acts when all models are averaged. Set a period, such as 4."
-        for name in "drift_correction", "lr_compensation":
-            expect(not getattr(self, name), name, "false without a period", True, remedy)
-        is_matched = self.state_policy == "match"
-        expect(not is_matched, "optimizer_state", "'keep' without a period", "match", remedy)
-
-    # Arguments that are `auto`.
-
-    def choose(self, checkpoint: Mapping[str, Any] | None) -> None:
-        """Keep the choices of a run of this strategy that is resumed, and otherwise make new ones."""
-        saved = None if checkpoint is None else saved_run(checkpoint)
-        is_continued = saved is not None and self._continues(saved)
-        self._choose(saved if is_continued else None)
-
-    def _continues(self, saved: SavedRun) -> bool:
-        # Earlier releases left no trace of the compensation on a single replica.
-        is_known = saved.has_choices or saved.num_replicas > 1 or self.num_replicas == 1
-        return is_known and self._has_written(saved)
-
-    def _has_written(self, saved: SavedRun) -> bool:
-        return saved.own.keys() >= set(self.own_keys)
-
-    def _choose(self, saved: SavedRun | None) -> None:
-        self._choose_for_rounds({} if saved is None else saved.choices)
-
-    def _choose_for_rounds(self, choices: Mapping[str, Any]) -> None:
-        """Turn on what acts at the end of a period, where that is possible and no earlier choice stands."""
-        has_rounds = self.period is not None
-        if "optimizer_state" in self._automatic:
-            self.state_policy = choices.get("optimizer_state", "match" if has_rounds else "keep")
-        if "lr_compensation" in self._automatic:
-            is_possible = has_rounds and self.make_outer is None
-            self.lr_compensation = is_possible and choices.get("lr_compensation", True)
-        if "drift_correction" in self._automatic:
-            self.drift_correction = has_rounds and choices.get("drift_correction", "auto")
-
-    def _choices(self) -> dict[str, Any]:
-        """Return what :meth:`choose` reads from a checkpoint."""
-        return {
-            "lr_compensation": self.lr_compensation,
-            "optimizer_state": self.state_policy,
-            "drift_correction": self.drift_correction,
-        }
+    def _after_round(self, replica: OptimizerParameters, fragment: int = 0) -> None:
+        if self._is_blocking and self.fragments == 1:
+            replica.share()
+        for observer in self._observers:
+            observer.after_round(replica)
+        if fragment == self.fragments - 1:
+            number = self._num_periods(replica)
+            for observer in self._observers:
+                observer.after_period(replica, number)
 
     def model_to_average(self, replica: OptimizerParameters) -> Sequence[Tensor] | None:
         """Return this rank's model as it enters the averaged model; ``None`` for the parameters themselves."""
@@ -250,11 +117,6 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     def replicas(self) -> list[OptimizerParameters]:
         """What this rank trains, one per optimizer; empty outside of training."""
         return [] if self.averaged_model is None else self.averaged_model.replicas
-
-    def average(self, replica: OptimizerParameters, *, measure: bool = False) -> Tensor | None:
-        """Continue on all ranks from the mean of their weights."""
-        assert self.averaged_model is not None
-        return self.averaged_model.average(replica, measure=measure)
 
     def describe_alone(self) -> MessageLike:
         """Say nothing: the mean of one model is that model."""
@@ -269,7 +131,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             FollowedBuffers(self._module, by_kind=self.buffer_policy == "auto"),
             self.model_to_average,
             self.buffer_policy,
-            self.state_policy,
+            self.compression if self._peers else None,
         )
 
     @property
@@ -296,21 +158,17 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             x for x in self._module.modules() if isinstance(x, nn.Embedding | nn.EmbeddingBag)
         )
         return RoundSettings(
-            peers=self._peers,
+            peers=cast("Peers | None", self._peers),
             shards=self._layout.inside if self._layout.is_sharded else None,
             make_outer=self.make_outer,
             num_fragments=self.fragments,
             compression=self.compression,
-            in_background=self.in_background,
-            start_sums=self.exchange.start_sums if self.exchange and self._peers else None,
-            is_measured=self._is_measured,
             module=self._module if self.is_global_zero else None,
             padded=[p for x in tables if x.padding_idx is not None for p in x.parameters()],
         )
 
     def _make_rounds(self) -> Rounds:
-        """Create the rounds of this rank; by default only their measurements."""
-        return Rounds(self.replicas, self._round_settings(), None)
+        return Rounds(self.replicas, self._round_settings())
 
     def _distance_metric(self, key: str, parts: Collection[Tensor | None]) -> dict[str, float]:
         """Combine norms into that of the replica, if all were measured; its ranks call this together."""
@@ -385,11 +243,11 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
 
     def after_empty_step(self, replica: OptimizerParameters) -> None:
         """Expect different weights, since such a step follows the loading of each rank's own average."""
-        replica.is_shared = False
+        replica.diverge()
 
     def on_train_start(self) -> None:
         """Say if the period is too long or a further ``fit`` starts the method anew, and write the start message."""
-        if self.num_replicas > MIN_REPLICAS and self._reports_factor():
+        if self.num_replicas > MIN_REPLICAS and self._compensation.is_reported:
             self._warn_of_long_period()
         trainer = self._trainer
         has_outer = self.make_outer is not None
@@ -413,17 +271,6 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         if self._statistics is not None:
             self._statistics.note_batch(batch)
 
-    def _warn_of_long_period(self) -> None:
-        count = self.num_replicas
-        period = self.schedule.period(sys.maxsize)
-        advised, longest = advised_periods(count)
-        if period and period > longest:
-            rank_zero_warn(
-                f"A period of {period} is long for {count} replicas: our study ends at a product of {MAX_PRODUCT}, "
-                f"and the loss grew with the period. Pass `period={advised}` to {type(self).__name__}, or "
-                "form fewer replicas, as with `ranks_per_replica='node'`."
-            )
-
     @property
     def _overwrites_weights(self) -> bool:
         return self.num_replicas > 1
@@ -434,25 +281,32 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         return False
 
     def begin(self) -> None:
-        """Reset everything for a new run."""
+        """Create the rounds and their observers for a new run."""
         super().begin()
-        if self._layout.is_sharded:
-            refuse_on_shards(self.make_outer)
-        self._rounds = self._make_rounds()
+        model = self.averaged_model
+        assert model is not None
+        if self._layout.is_sharded and self.make_outer is not None:
+            refuse_outer_on_shards(self.make_outer)
         self._peak_bytes = PeakBytes()
-        if self.state_policy == "match" and self._peers is not None:
-            self._rounds.matchings = [self._make_matching(x, self._peers) for x in self.replicas]
-        self._scaled_steps = {}
+        self._rounds = self._make_rounds()
+        self._compensation = Compensation(
+            self._rounds,
+            self._start_sums,
+            num_replicas=self.num_replicas,
+            is_on=self._uses_measured_factor,
+            is_requested="lr_compensation" not in self._automatic,
+        )
+        self._optimizer_state = self._make_optimizer_state()
         self._drift = self._make_drift_control()
         if self.make_outer is not None and batch_norms(self._module):
-            assert self.averaged_model is not None
             is_averaged = self.buffer_policy in ("auto", "average")
-            self.averaged_model.statistics = FreshStatistics(self._trainer, is_averaged=is_averaged)
+            model.statistics = FreshStatistics(self._trainer, is_averaged=is_averaged)
+        buffers = model.buffers if self._is_blocking else None
+        parts = self._compensation, buffers, self._optimizer_state, self._drift, model.statistics
+        self._observers = [each for each in parts if each is not None]
         step = self._phases
         step.join(Phase.BEFORE_UPDATE, self._follow_origins)
         if self.num_replicas > 1:
-            # A checkpoint may be of more replicas.
-            self._largest_factor = math.sqrt(self.num_replicas)
             step.join(Phase.UPDATE, self._compensate)
         if len(self.replicas) > 1:
             step.join(Phase.BATCH_START, self._defer_joint_round)
@@ -462,15 +316,23 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     def _statistics(self) -> FreshStatistics | None:
         return None if self.averaged_model is None else self.averaged_model.statistics
 
-    def _make_matching(self, replica: OptimizerParameters, peers: Collectives) -> MomentMatching:
-        return MomentMatching(
-            replica,
-            peers,
-            self._layout.inside,
+    def _make_optimizer_state(self) -> Observer | None:
+        peers = self._peers
+        if self.exchange is None or peers is None or self.state_policy == "keep":
+            return None
+        if self.state_policy == "reset":
+            return ResetState()
+        if self.state_policy == "average":
+            return AveragedState(self.exchange)
+        matching = partial(
+            MomentMatching,
+            peers=peers,
+            inside=self._layout.inside,
             is_sharded=self._layout.is_sharded,
             is_compressed=self.compression is not None,
             is_delayed=self._rounds.are_delayed,
         )
+        return MatchedState(list(map(matching, self.replicas)))
 
     def take_over(self, replica: OptimizerParameters) -> None:
         """Watch the first steps of an optimizer for master weights, and for updates that it sends to other ranks."""
@@ -479,7 +341,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         # The start message says why the automatic setting leaves out one of the first optimizers.
         is_announced = "lr_compensation" in self._automatic and not self._reporter.is_running
         warns = self.lr_compensation and not is_announced
-        self._scaled_steps[replica] = ScaledStep(replica.optimizer, warns=warns)
+        self._compensation.steps[replica] = ScaledStep(replica.optimizer, warns=warns)
         if self._overwrites_weights and self.is_global_zero:
             copies = MasterWeightCheck(name, combines_state=self._combines_state)
             step.join(Phase.AFTER_UPDATE, copies.compare, replica)
@@ -521,25 +383,21 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         exchange = self.exchange
         differ = exchange is not None and bool(exchange.differing(reloaded, self.num_replica_steps))
         self._rounds.restart(set(reloaded), differ and not self._rounds.settings.is_elastic)
-        if self._drift is not None:
-            self._drift.restart(set(reloaded))
-        for replica in self.replicas:
-            replica.is_shared &= not differ
+        for observer in self._observers:
+            observer.restart(set(reloaded))
+        for replica in self.replicas if differ else ():
+            replica.diverge()
 
     def teardown(self) -> None:
         """Free the buffers."""
-        for meter in self._rounds.meters:
-            for displacement in meter.displacements.values():
-                displacement.release()
-        if self._statistics is not None:
-            self._statistics.release()
+        for observer in self._observers:
+            observer.release()
         super().teardown()
 
     def finalize(self) -> None:
         """Leave the mean on every rank. A run that resumes from it begins a new measurement."""
         super().finalize()
-        for meter in self._rounds.meters:
-            meter.displacements = {}
+        self._compensation.end_measurements()
 
     def follow_parameters(self, replica: OptimizerParameters) -> None:
         """Follow frozen and unfrozen layers, and check that all ranks do: rounds need equally long buffers."""
@@ -547,7 +405,7 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
         replica.update()
         self._has_changed = replica.tensors is not before
         if self._has_changed:
-            self._rounds.restrict_measurements(replica)
+            self._compensation.follow(replica)
         if self._layout.is_sharded and replica.tensors is not before:
             refuse_other_shards(self._module, self._layout.mesh, type(self).__name__)
         if self.averaged_model is None or (roll_call := self.averaged_model.roll_call) is None:
@@ -581,78 +439,28 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
 
     def compensates(self) -> bool:
         """Tell whether any optimizer's steps are scaled."""
-        return self._is_measured()
+        return self._compensation.is_measured()
 
-    @property
     def _uses_measured_factor(self) -> bool:
         return self.lr_compensation and self.num_replicas > 1
 
-    def _is_measured(self) -> bool:
-        """Tell whether an optimizer needs the factor. Under SGD, nothing is sampled or sent for it."""
-        steps = self._scaled_steps.values()
-        return self._uses_measured_factor and any(each.normalizes() for each in steps)
-
-    def _lr_factor(self, replica: OptimizerParameters) -> float:
-        return min(self._rounds.meter_of(replica).factor, self._largest_factor)
+    @property
+    def _start_sums(self) -> StartSums | None:
+        return None if self.exchange is None or self._peers is None else self.exchange.start_sums
 
     def _compensate(self, replica: OptimizerParameters) -> None:
-        if not self._is_measured():
-            return
-        if replica.is_shared and replica.num_steps >= self.warmup_steps:
-            self._rounds.begin_measurement(replica)
-        scaled = self._scaled_steps[replica]
-        self._phases.scope.callback(scaled.scale(self._lr_factor(replica), scaled.kinds()))
-
-    def _reports_factor(self) -> bool:
-        """Tell whether the factor is applied, or was asked for."""
-        is_requested = self._uses_measured_factor and "lr_compensation" not in self._automatic
-        return is_requested or self._is_measured()
-
-    def _describe_compensation(self) -> str:
-        if not self._reports_factor():
-            return ""
-        decisions = dict.fromkeys(each.describe() for each in self._scaled_steps.values())
-        return f". The learning rate is {', '.join(decisions)}"
+        if self._compensation.is_measured():
+            is_warm = replica.num_steps >= self.warmup_steps
+            self._phases.scope.callback(self._compensation.scale(replica, is_warm=is_warm))
 
     def _introduction(self) -> MessageLike:
         introduction = super()._introduction()
-        if any(second_moments(each.replica) for each in self._rounds.matchings):
+        if isinstance(self._optimizer_state, MatchedState) and self._optimizer_state.has_moments:
             introduction += detail("; second moments are matched")
-        return introduction + self._describe_compensation()
+        return introduction + self._compensation.describe()
 
     def _opening_advice(self) -> list[Finding]:
-        """Say why the automatic setting does not compensate an optimizer that may need it; a collective."""
-        if "lr_compensation" not in self._automatic or self.num_replicas == 1:
-            return []
-        for scaled in self._scaled_steps.values():
-            if (scaled.normalizes() and not self.lr_compensation) or scaled.failure:
-                reason, action = self._why_uncompensated(scaled)
-                name = type(scaled.optimizer).__name__
-                # No warning, since the learning rate may have been tuned for this strategy.
-                finding = Finding(
-                    severity="info",
-                    code="shortened_steps",
-                    summary=f"the learning rate of {name} is not compensated for averaging, because {reason}.",
-                    action=action,
-                )
-                return [finding]
-        return []
-
-    def _why_uncompensated(self, scaled: ScaledStep) -> tuple[str, str | None]:
-        """Return the reason, and the remedy if there is one."""
-        if self.make_outer is not None:
-            return "the outer optimizer sets the length of the steps", None
-        if scaled.failure:
-            return scaled.failure, RAISE_IT
-        if self.period is None:
-            return "the factor is measured at the end of a period", "Set a `period` to turn it on."
-        return "the checkpoint was trained without it", "Pass `lr_compensation=True` to turn it on."
-
-    def _compensation_metrics(self) -> dict[str, float]:
-        if not self._reports_factor():
-            return {}
-        factors = [self._lr_factor(x) for x in self.replicas if self._scaled_steps[x].normalizes()]
-        return {"comm/lr_factor": max(factors, default=1.0)}
+        return self._advise_on_compensation(self._compensation.steps.values())
 
     # Correction of the drift.
 
@@ -683,15 +491,11 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
 
     def _can_drift(self, replica: OptimizerParameters) -> bool:
         """Tell whether skew matters: the mean of single steps that are linear in the gradient is DDP's step."""
-        return self._has_local_steps(replica) or self._scaled_steps[replica].normalizes()
+        return self._has_local_steps(replica) or self._compensation.steps[replica].normalizes()
 
     def _has_local_steps(self, replica: OptimizerParameters) -> bool:
         """Tell whether gradients are taken at weights that differ between the replicas."""
         return self._rounds.are_delayed or self.schedule.period(replica.num_steps) != 1
-
-    def _end_period(self, replica: OptimizerParameters) -> None:
-        if self._drift is not None:
-            self._drift.at_boundary(replica)
 
     def _describe_drift(self) -> str:
         return ", with drift correction" if self.has_gradient_state else ""
@@ -704,8 +508,8 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
     def _wait(self) -> None:
         """Wait for the exchanges in the background."""
         self._rounds.wait()
-        if self._drift is not None:
-            self._drift.wait()
+        for observer in self._observers:
+            observer.wait()
 
     def prepare_train_end(self) -> None:
         """Wait for the exchanges in flight."""
@@ -714,32 +518,38 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
 
     # Checkpoints.
 
-    def _shared_state(self, key: str | None) -> dict[str, Any]:
-        """Return the choices, and the shared state of the rounds with their origins under a key."""
-        drift = {} if self._drift is None else self._drift.shared_state()
-        return self._rounds.shared_state(key) | drift | {"choices": self._choices()}
+    @property
+    def _origins_key(self) -> str | None:
+        """Where :meth:`shared_state` has the origins of the rounds."""
+        return "outer"
 
-    def _load_shared_state(self, state: Mapping[str, Any], key: str | None) -> None:
-        self._rounds.load_shared_state(state, key)
-        if self._drift is not None:
-            self._drift.load_shared_state(state)
+    def shared_state(self) -> dict[str, Any]:
+        """Return the choices, the origins with their outer optimizers, and what the observers share."""
+        state = self._rounds.shared_state(self._origins_key)
+        for observer in self._observers:
+            state |= observer.shared_state()
+        return state | {"choices": self._choices()}
 
-    def _own_state(self, key: str | None = None) -> dict[str, Any]:
-        """Finish pending exchanges, and return this rank's state of the rounds and of the correction."""
+    def load_shared_state(self, state: dict[str, Any]) -> None:
+        """Restore :meth:`shared_state`."""
+        self._rounds.load_shared_state(state, self._origins_key)
+        for observer in self._observers:
+            observer.load_shared_state(state)
+
+    def own_state(self) -> dict[str, Any]:
+        """Finish pending exchanges, and return this rank's error feedback and the state of its observers."""
         if not self.has_failed_rank:
             self._wait()
-        drift = {} if self._drift is None else self._drift.own_state()
-        state = self._rounds.own_state(key) | drift
-        if self._statistics is not None:
-            state["batch_statistics"] = self._statistics.state_dict()
+        state = self._rounds.own_state()
+        for observer in self._observers:
+            state |= observer.own_state()
         return state
 
-    def _load_own_state(self, state: Mapping[str, Any], key: str | None = None) -> None:
-        self._rounds.load_own_state(state, key)
-        if self._drift is not None:
-            self._drift.load_own_state(state)
-        if self._statistics is not None and "batch_statistics" in state:
-            self._statistics.load_state_dict(state["batch_statistics"])
+    def load_own_state(self, state: dict[str, Any]) -> None:
+        """Restore :meth:`own_state`."""
+        self._rounds.load_own_state(state)
+        for observer in self._observers:
+            observer.load_own_state(state)
 
     @property
     def _saved_copies(self) -> tuple[int, int]:
@@ -768,21 +578,11 @@ class ParameterAveragingStrategy(UnwrappedStrategy, ABC):
             replica.share()
 
     def start_without_state(self) -> None:
-        """Average the weights, since the rounds have no origin."""
+        """Continue from the exact mean of the models, since the rounds have no origin."""
+        assert self.averaged_model is not None
+        exact = RoundSettings(peers=cast("Peers | None", self._peers))
         for replica in self.replicas:
-            self.average(replica)
-
-
-def longest_period(schedule: PeriodSchedule, fragments: int) -> float:
-    """Return the most steps between two rounds."""
-    return max(period or math.inf for period in schedule.table.values()) / fragments
-
-
-def describe_warm_up(num_steps: int) -> str:
-    """Describe the warm-up, at the beginning of the start message.
-
-    Example:
-        >>> describe_warm_up(5) + "averaged every step", describe_warm_up(0)
-        ('exchanged as gradients for 5 steps, then averaged every step', '')
-    """
-    return f"exchanged as gradients for {num_steps} steps, then " if num_steps else ""
+            Round(replica, exact).synchronize(0)
+            replica.share()
+            for observer in filter(None, [self.averaged_model.buffers, self._optimizer_state]):
+                observer.after_period(replica, 0)

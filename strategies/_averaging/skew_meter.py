@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
+from operator import itemgetter
 from typing import Any
 
 import torch
@@ -11,6 +12,7 @@ from torch import Tensor
 from lightning_sgd._tensors.devices import Download
 from lightning_sgd.functional.distributed.skew import WIDTH, SampledGradients, SkewTest, sketch
 from lightning_sgd.strategies._comm.collectives import Collectives
+from lightning_sgd.strategies._comm.in_flight import Pending
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 
 WINDOW = 16
@@ -43,8 +45,7 @@ class SkewMeter:
         self._rows: list[Tensor] = []
         self._download: Download | None = None
         self._sketches = torch.zeros(0, WIDTH, dtype=torch.float64, device="cpu")
-        self._receive: Callable[[], tuple[list[float], int]] | None = None
-        self._sums: list[float] | None = None
+        self._sums: Pending[list[float]] = Pending()
 
     def _follow(self, *_: object) -> None:
         self._read()  # later rows have other coordinates
@@ -78,25 +79,24 @@ class SkewMeter:
 
     def at_boundary(self) -> bool:
         """Send or receive the sums of a window after a round, and tell whether :attr:`test` has judged one."""
-        self.wait()
-        if self._sums is not None:
-            self.test.update(self._sketches, self._sums)
+        if (sums := self._sums.wait()) is not None:
+            self.test.update(self._sketches, sums)
             self._begin_window()
             return True
         if self._num_steps == WINDOW:
             terms = self.test.terms(self._read())
-            self._receive = self._exchange.start_sums(terms, self._replica.num_steps)
+            self._sums = self._exchange.start_sums(terms, self._replica.num_steps).then(
+                itemgetter(0)
+            )
         return False
 
     def wait(self) -> None:
         """Wait for the sums in the background; they are judged at the next boundary."""
-        if (receive := self._receive) is not None:
-            self._receive = None  # also if it fails
-            self._sums, _ = receive()
+        self._sums.wait()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the window so far, its sums if they have arrived, and the evidence."""
-        return {"sketches": self._read(), "sums": self._sums, "test": self.test.state_dict()}
+        return {"sketches": self._read(), "sums": self._sums.result, "test": self.test.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore :meth:`state_dict`."""
@@ -105,5 +105,5 @@ class SkewMeter:
         self._sample = None
         self._sketches = state["sketches"].to("cpu", copy=True)
         self._num_steps = len(self._sketches)
-        self._sums = state["sums"]
+        self._sums = Pending(result=state["sums"])
         self.test.load_state_dict(state["test"])

@@ -38,6 +38,7 @@ from lightning_sgd.strategies._comm.groups import close_groups, exists, group_fo
 from lightning_sgd.strategies._comm.in_flight import (
     DeviceQueue,
     InFlight,
+    Pending,
     PendingMean,
     PendingSendRecv,
     ThreadedWork,
@@ -224,8 +225,8 @@ class Collectives:
         flat.pack()
         self.all_reduce_mean(flat, purpose, step)
 
-    def all_reduce_mean_async(self, flat: FlatBuffers, step: int) -> PendingMean:
-        """Start :meth:`all_reduce_mean`; the buffers must not be touched before :meth:`wait_mean`."""
+    def start_mean(self, flat: FlatBuffers, step: int) -> Pending[FlatBuffers]:
+        """Start :meth:`all_reduce_mean`; the buffers must not be touched until they are the result."""
         wires = [self._to_wire(buffer, step, is_async=True) for buffer in flat.buffers]
         pending = PendingMean(
             flat=flat, wires=wires, step=step, on_device=self._is_on_device(wires)
@@ -237,10 +238,9 @@ class Collectives:
                 pending.works.append(dist.all_reduce(wire, group=self.background, async_op=True))
                 self._count(*all_reduce_traffic(wire.nbytes, self.num_ranks))
         self._in_flight.append(pending)
-        return pending
+        return Pending(partial(self._wait_mean, pending))
 
-    def wait_mean(self, pending: PendingMean) -> None:
-        """Wait for the mean; all ranks get the same bits."""
+    def _wait_mean(self, pending: PendingMean) -> FlatBuffers:
         # Removed before waiting: `abort`, which a failure here calls, must not keep the failed operation alive.
         self._in_flight.remove(pending)
         with self.timed(Purpose.ANCHOR, pending.step):
@@ -249,6 +249,7 @@ class Collectives:
             if not _is_stamped_alike(header, self.num_ranks):
                 self._raise_mismatch(Purpose.ANCHOR, pending.step)
             self._from_wire(wire.div_(self.num_ranks), buffer, Purpose.ANCHOR, pending.step)
+        return pending.flat
 
     def send_recv_async(
         self,
@@ -392,8 +393,8 @@ class Collectives:
             (sums,) = self._wait(InFlight(step=step), [values])
         return (sums / self.num_ranks).tolist()
 
-    def start_numbers(self, numbers: Tensor, step: int) -> Callable[[], list[Any]]:
-        """Start to sum floats, or to find the largest integers, in a thread; return what waits for the result."""
+    def start_numbers(self, numbers: Tensor, step: int) -> Pending[list[Any]]:
+        """Start to sum floats, or to find the largest integers, in a thread."""
         # Checkpoints use tag 0, and the agreement on a stop tag 1.
         op, tag = (torch.add, 3) if numbers.is_floating_point() else (torch.maximum, 2)
         earlier = [x for each in self._in_flight for x in each.works if isinstance(x, ThreadedWork)]
@@ -406,16 +407,16 @@ class Collectives:
                 pending.wait()
             return numbers.tolist()
 
-        return wait
+        return Pending(wait)
 
-    def start_sums(self, values: list[float], step: int) -> Callable[[], tuple[list[float], int]]:
-        """Start to sum numbers, and return what waits for the sums and adds the number of replicas."""
-        wait = self.start_numbers(torch.tensor(values, dtype=torch.float64, device="cpu"), step)
+    def start_sums(self, values: list[float], step: int) -> Pending[tuple[list[float], int]]:
+        """Start to sum numbers; the result has the sums and the number of replicas."""
+        pending = self.start_numbers(torch.tensor(values, dtype=torch.float64, device="cpu"), step)
         size = self.num_ranks // self.peers.num_ranks
         parents, children = tree(self.messages)
         num_outside = sum(x // size != self.rank // size for x in (*parents, *children))
         self._count(*send_traffic(8 * len(values), num_outside))
-        return lambda: (wait(), self.peers.num_ranks)
+        return pending.then(lambda sums: (sums, self.peers.num_ranks))
 
     def wait_for_device(self, step: int) -> None:
         """Block until the device has finished its queue, with the collectives of other code."""

@@ -32,11 +32,11 @@ class FiniteMeans(Collectives):
         super().all_reduce_mean(flat, purpose, step)
         self.check(flat, purpose, step)
 
-    def wait_mean(self, pending: PendingMean) -> None:
-        """Wait for the mean, and check it."""
+    def _wait_mean(self, pending: PendingMean) -> FlatBuffers:
         self._arriving = pending.flat.buffers
-        super().wait_mean(pending)
+        super()._wait_mean(pending)
         self.check(pending.flat, Purpose.ROUND, pending.step)
+        return pending.flat
 
     def wait_finite(self, pending: PendingSendRecv, sent: Sequence[Tensor]) -> bool:
         """Wait for the neighbors, and tell whether all messages are finite; raise if this rank has sent a NaN."""

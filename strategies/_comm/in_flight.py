@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import reduce
 from threading import Event, Thread
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -33,6 +33,47 @@ REPORT_SECONDS = 1.0
 
 TIMEOUT_FRACTION = 0.9
 """Fraction of the timeout after which a rank gives up. At the full timeout, NCCL's watchdog ends the process."""
+
+T = TypeVar("T")
+U = TypeVar("U")
+
+
+class Pending(Generic[T]):
+    """The result of an exchange, which may still be on its way. Without arguments, nothing is pending.
+
+    Args:
+        receive: Waits for the exchange, and returns its result.
+
+    Attributes:
+        result: ``None`` until it has arrived, and if the exchange has failed.
+    """
+
+    def __init__(self, receive: Callable[[], T] | None = None, *, result: T | None = None) -> None:
+        self._receive = receive
+        self.result = result
+
+    def wait(self) -> T | None:
+        """Wait for the exchange unless that has been tried, and return the result."""
+        receive, self._receive = self._receive, None
+        if receive is not None:
+            self.result = receive()
+        return self.result
+
+    def get(self) -> T:
+        """Wait for a result that must come."""
+        result = self.wait()
+        assert result is not None
+        return result
+
+    def take(self) -> T | None:
+        """Wait for the result, and leave nothing pending."""
+        result = self.wait()
+        self.result = None
+        return result
+
+    def then(self, convert: Callable[[T], U]) -> Pending[U]:
+        """Return a pending function of the result."""
+        return Pending(lambda: convert(self.get()))
 
 
 class ThreadedWork:

@@ -12,8 +12,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_sgd._tensors.devices import block_size
-from lightning_sgd.functional.distributed.block_layout import BLOCK
-from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers
+from lightning_sgd.functional.distributed.flat_buffers import BLOCK, HEADER, FlatBuffers
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic, send_traffic
 from lightning_sgd.strategies._comm.all_to_all import payload_tag
 from lightning_sgd.strategies._comm.collectives import (
@@ -27,7 +26,7 @@ from lightning_sgd.strategies._comm.failures import raise_out_of_sync, raise_tog
 from lightning_sgd.strategies._comm.fingerprints import short_hash
 from lightning_sgd.strategies._comm.in_flight import (
     InFlight,
-    PendingMean,
+    Pending,
     ThreadedWork,
     start_messages,
 )
@@ -109,13 +108,6 @@ class Slices:
         self.ranks = ranks
         self.part = (0, 1) if ranks is None else (ranks.rank, ranks.num_ranks)
 
-    def take(self, buffer: Tensor) -> Tensor:
-        """Return this rank's slice of a flat buffer, without the header and without padding."""
-        if self.ranks is None:
-            return buffer[HEADER:]
-        length = self.length(buffer)
-        return buffer[HEADER + self.ranks.rank * length :][:length]
-
     def length(self, buffer: Tensor) -> int:
         """Return the length of a padded slice."""
         return -(-(len(buffer) - HEADER) // (self.part[1] * BLOCK)) * BLOCK
@@ -124,8 +116,9 @@ class Slices:
         """Return a header and this rank's padded slice; the buffer itself if it is not divided."""
         if self.ranks is None:
             return buffer
-        wire = buffer.new_zeros(HEADER + self.length(buffer))
-        part = self.take(buffer)
+        length = self.length(buffer)
+        wire = buffer.new_zeros(HEADER + length)
+        part = buffer[HEADER + self.ranks.rank * length :][:length]
         wire[HEADER : HEADER + len(part)] = part
         return wire
 
@@ -187,7 +180,7 @@ class Counterparts(Collectives):
 
     def start_packed(
         self, packed: Tensor, combine: Callable[[Tensor], Tensor], purpose: Purpose, step: int
-    ) -> PendingPacked:
+    ) -> Pending[Tensor]:
         """Start an all-reduce of bytes: rank i combines the i-th rows of all ranks, and sends the result to all.
 
         Args:
@@ -218,10 +211,9 @@ class Counterparts(Collectives):
                 pending.result = all_reduce_packed(self._group_for(packed), packed, combine)
         self._count(*all_reduce_traffic(packed.nbytes, self.num_ranks))
         self._in_flight.append(pending)
-        return pending
+        return Pending(partial(self._wait_packed, pending))
 
-    def wait_packed(self, pending: PendingPacked) -> Tensor:
-        """Wait for the rows that all ranks have combined."""
+    def _wait_packed(self, pending: PendingPacked) -> Tensor:
         self._in_flight.remove(pending)
         with self.timed(pending.purpose, pending.step):
             self._wait(pending)
@@ -271,11 +263,11 @@ class Counterparts(Collectives):
             work.wait()
         pending.result = packed
 
-    def all_reduce_mean_async(self, flat: FlatBuffers, step: int) -> PendingMean:
+    def start_mean(self, flat: FlatBuffers, step: int) -> Pending[FlatBuffers]:
         """Start an average; outside of the background it shares its group with the blocking exchanges."""
         if not self._in_background:
             self._enter(Purpose.ANCHOR, step)
-        return super().all_reduce_mean_async(flat, step)
+        return super().start_mean(flat, step)
 
     def expect_same_place(self, flat: FlatBuffers, purpose: Purpose, step: int) -> None:
         """Raise if a rank is in another exchange."""

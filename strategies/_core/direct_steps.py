@@ -92,7 +92,7 @@ class DirectSteps:
                 self._begin(replica)
             self._step.call(Phase.UPDATE, replica)
             self._outer = optimizer
-            replica.is_shared = False
+            replica.diverge()
 
     def _after_update(self, optimizer: Optimizer, *_: object) -> None:
         if not torch.compiler.is_compiling() and optimizer is self._outer:
@@ -148,7 +148,7 @@ class DirectSteps:
             self._warn(without_compensation(stepped))
 
     def _begin_late(self, replica: OptimizerParameters) -> None:
-        replica.is_shared = False
+        replica.diverge()
         self._step.has_hooks = True
         self._begin(replica)
 

@@ -16,6 +16,7 @@ from torch.nn.parameter import is_lazy
 
 from lightning_sgd._inputs.validation import Words, expect, expect_whole, warn_no_effect
 from lightning_sgd._lightning.plugins import syncs_batchnorm
+from lightning_sgd.functional.distributed.outer_optimizer import MakeOptimizer
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 
 ReplicaT = TypeVar("ReplicaT", bound=OptimizerParameters)
@@ -188,3 +189,11 @@ def _named_tensors(module: torch.nn.Module) -> Iterable[tuple[str, torch.Tensor]
 
 def _named(things: Iterable[object], names: Sequence[str]) -> list[str]:
     return [type(thing).__name__ for thing in things if type(thing).__name__ in names]
+
+
+def refuse_outer_on_shards(make: MakeOptimizer) -> None:
+    """Raise unless an outer optimizer gives the same result on shards as on full tensors."""
+    optimizer = make([torch.zeros(1, requires_grad=True)])
+    remedy = "It sees only this rank's shards. Use 'nesterov', 'adam' or another of torch's elementwise optimizers."
+    got = Words(type(optimizer).__name__)
+    expect(is_elementwise(optimizer), "outer_optimizer", "elementwise under FSDP2", got, remedy)

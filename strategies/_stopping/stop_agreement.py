@@ -12,7 +12,7 @@ import torch.distributed as dist
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose, place
 from lightning_sgd.strategies._comm.failures import raise_stray
 from lightning_sgd.strategies._comm.groups import ABORT_SECONDS, num_collectives
-from lightning_sgd.strategies._comm.in_flight import ThreadedWork, all_reduce_on_tree
+from lightning_sgd.strategies._comm.in_flight import Pending, ThreadedWork, all_reduce_on_tree
 
 # Strides of a position: a validation or checkpoint, an optimizer step, the end of training.
 # A validation batch adds one. A training batch adds one before it is loaded, and one after.
@@ -175,7 +175,7 @@ class Pace:
         self._exchange = exchange
         self._interval = interval
         self.num_steps = 0
-        self._pending: tuple[bool, Callable[[], list[int]]] | None = None
+        self._pending: tuple[bool, Pending[list[int]]] | None = None
 
     def report(self, step: int, *, is_pausing: bool = False) -> None:
         """Report the intervals that have passed, and a pause, or a rank that trains on would wait until the timeout."""
@@ -195,9 +195,9 @@ class Pace:
         is_early = if_due and self.num_steps < (self._interval or 0)
         if self._pending is None or is_early:
             return
-        is_pausing, receive = self._pending
+        is_pausing, reports = self._pending
         self._pending = None
-        training, pausing = receive()
+        training, pausing = reports.get()
         stray = training if is_pausing else pausing
         if stray >= 0:
             raise_stray(self._exchange, stray, place(Purpose.STATE, step))

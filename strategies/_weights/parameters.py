@@ -91,15 +91,19 @@ class OptimizerParameters:
             for listener in self.on_change:
                 listener(self, before)
 
-    @property
-    def flat(self) -> FlatBuffers:
-        """The buffers in which parameters and extra tensors are exchanged; kept, and free when returned."""
+    def buffers(self, alignment: int | None) -> FlatBuffers:
+        """Return the buffers in which parameters and extra tensors are exchanged; kept, and free when returned."""
         if self.finish_exchange is not None:
             self.finish_exchange()
         tensors = [*self.tensors, *self.extra_tensors]
-        if self._flat is None or not self._flat.holds(tensors):
-            self._flat = FlatBuffers(tensors)
+        if self._flat is None or self._flat.alignment != alignment or not self._flat.holds(tensors):
+            self._flat = FlatBuffers(tensors, alignment=alignment)
         return self._flat
+
+    @property
+    def flat(self) -> FlatBuffers:
+        """Dense :meth:`buffers`, in the memory of those that are kept."""
+        return self.buffers(None if self._flat is None else self._flat.alignment).dense_scratch()
 
     def scratch(self) -> FlatBuffers:
         """Return :attr:`flat` if rounds have allocated it, else buffers that are freed after their use."""
@@ -120,6 +124,10 @@ class OptimizerParameters:
         """Count an optimizer step of this rank."""
         self.num_steps += 1
         self.num_since += 1
+        self.diverge()
+
+    def diverge(self) -> None:
+        """Record that ranks may have different weights."""
         self.is_shared = False
 
     def share(self) -> None:
@@ -164,6 +172,12 @@ def positions(tensors: Sequence[Tensor], among: Sequence[Tensor]) -> list[int]:
     """Return the indices at which ``among`` holds one of ``tensors``."""
     wanted = set(tensors)
     return [index for index, tensor in enumerate(among) if tensor in wanted]
+
+
+def without(tensors: Sequence[Tensor], others: Sequence[Tensor]) -> list[Tensor]:
+    """Return the tensors that are not among the others."""
+    excluded = set(others)
+    return [tensor for tensor in tensors if tensor not in excluded]
 
 
 def state_tensors(replica: OptimizerParameters) -> list[Tensor]:

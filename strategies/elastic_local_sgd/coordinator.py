@@ -151,8 +151,8 @@ class Coordinator:
             except LinkError as error:
                 self.num_failures += 1
                 # The attempt has replaced the error feedback; with few bits, only an eighth of it.
-                if not any(each.wire.is_rotated for each in self.model.round.feedback):
-                    self.model.round.reset_feedback()
+                if not any(each.wire.is_rotated for each in self.model.round.codec.feedback):
+                    self.model.drop_feedback()
                 is_timeout = self.anywhere(time.monotonic() - began >= self._exchange_seconds)
                 self._timed_out_with = roster.key if is_timeout else 0
                 self._probes.check(m.store for m in roster.members if m.name != self._name)
@@ -324,10 +324,10 @@ class Coordinator:
         self.link.contributors = roster.contributors
         if group != roster.leader.group:
             if self.has_joined:
-                for each in self.model.round.feedback:
+                for each in self.model.round.codec.feedback:
                     each.release_row(self.link.rank, len(names) / self.link.num_ranks)
             elif len(names) < self.membership.num_replicas:
-                self.model.round.reset_feedback()
+                self.model.drop_feedback()
             rank = names.index(self._name)
             store = roster.leader.store
             began = time.monotonic()
@@ -348,7 +348,7 @@ class Coordinator:
                 self.events.members = extra["members"]
                 has_received = True
                 self._copied_at = self.model.replica.num_steps
-                self.model.round.reset_feedback()
+                self.model.drop_feedback()
                 Run.of(self.trainer).record_events(self.events.entries)
         return has_received
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import atexit
 from collections.abc import Callable
-from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import Any, ClassVar, Literal, TypeAlias
@@ -42,6 +41,7 @@ from lightning_sgd.strategies._averaging.parameter_averaging import (
     StartMethod,
 )
 from lightning_sgd.strategies._averaging.rounds import Rounds
+from lightning_sgd.strategies._averaging.shortening_meter import StartSums
 from lightning_sgd.strategies._checkpoints.contents import KEY
 from lightning_sgd.strategies._checkpoints.saved_weights import SavedWeights
 from lightning_sgd.strategies._comm.fingerprints import checksums, short_hash
@@ -273,18 +273,21 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         settings.check_module(self._trainer, self.optimizers)
         traffic = Traffic() if self.exchange is None else self.exchange.traffic
         link = Link(self._layout.inside, self._layout.is_sharded, traffic)
-        start_sums = link.start_sums if self.num_replicas > 1 else None
         return CommittedModel(
             self.exchange,
             link,
             self._module,
             self.optimizers[0],
-            replace(self._round_settings(), start_sums=start_sums),
+            self._round_settings(),
             self.buffer_policy,
         )
 
     def _make_rounds(self) -> Rounds:
         return self._committed.rounds
+
+    @property
+    def _start_sums(self) -> StartSums | None:
+        return self._committed.link.start_sums if self.num_replicas > 1 else None
 
     def begin(self) -> None:
         """Reset everything for a new run."""
@@ -347,7 +350,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
             f"{size} of parameters, "
         )
         logs = detail(f"; logs {self.logs} ({logger_names(self._trainer)})")
-        return what + self.describe() + logs + self._describe_compensation()
+        return what + self.describe() + logs + self._compensation.describe()
 
     # Training.
 
@@ -454,7 +457,7 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
             "elastic/replicas": float(len(self._running.events.members) or 1),
             "elastic/failed_attempts": float(self._running.num_failures),
             "elastic/committed_fraction": self._running.committed.fraction,
-        } | self._compensation_metrics()
+        } | self._compensation.metrics()
 
     def _make_findings(self) -> list[Finding]:
         coordinator = self._running
@@ -529,22 +532,16 @@ class ElasticLocalSGDStrategy(ParameterAveragingStrategy):
         return checkpoint
 
     def shared_state(self) -> dict[str, Any]:
-        """Return the state of the rounds."""
-        state = self._committed.state_dict() | self._running.state_dict()
-        return state | {"replica_id": self.replica_id, "choices": self._choices()}
+        """Add the committed buffers, and the counts and history of the rounds."""
+        state = super().shared_state() | self._running.state_dict()
+        buffers = dict(self._committed.committed_buffers)
+        return state | {"buffers": buffers, "replica_id": self.replica_id}
 
     def load_shared_state(self, state: dict[str, Any]) -> None:
-        """Restore the state of the rounds."""
-        self._committed.load_state_dict(state)
+        """Restore :meth:`shared_state`, or the outer state of ``LocalSGDStrategy``."""
+        self._committed.reset(state.get("buffers", {}))
+        super().load_shared_state(state)
         self._running.load_state_dict(state)
-
-    def own_state(self) -> dict[str, Any]:
-        """Return the error feedback and the batch statistics."""
-        return self._own_state()
-
-    def load_own_state(self, state: dict[str, Any]) -> None:
-        """Restore :meth:`own_state`."""
-        self._load_own_state(state)
 
     @property
     def _saved_copies(self) -> tuple[int, int]:

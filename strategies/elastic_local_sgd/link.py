@@ -15,7 +15,8 @@ from torch import Tensor
 
 from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers, elements
 from lightning_sgd.functional.distributed.traffic import Traffic, all_reduce_traffic, send_traffic
-from lightning_sgd.strategies._comm.replica_groups import PendingPacked, ReplicaGroup, Slices
+from lightning_sgd.strategies._comm.in_flight import Pending
+from lightning_sgd.strategies._comm.replica_groups import ReplicaGroup, Slices
 from lightning_sgd.strategies.elastic_local_sgd.lighthouse import import_torchft, in_thread
 
 if TYPE_CHECKING:
@@ -139,23 +140,17 @@ class Link:
 
     def start_packed(
         self, packed: Tensor, combine: Callable[[Tensor], Tensor], purpose: Purpose, step: int
-    ) -> PendingPacked:
+    ) -> Pending[Tensor]:
         """All-reduce bytes: rank i combines the i-th rows of all ranks, and sends the result to all."""
         rows = self._all_to_all(packed.cpu())[self.contributors]
         # What a failed exchange has left must not enter the error feedback.
         combined = rows[0] if self.error else combine(rows.to(packed.device)).cpu()
         self._count(*all_reduce_traffic(packed.nbytes, self.num_ranks))
-        result = self._all_to_all(combined.expand(packed.shape))
-        return PendingPacked(step=step, purpose=purpose, result=result)
+        return Pending(result=self._all_to_all(combined.expand(packed.shape)))
 
     def reduce_rows(self, *args: Any) -> Tensor:
         """Run :meth:`start_packed`, and return its result."""
-        return self.wait_packed(self.start_packed(*args))
-
-    def wait_packed(self, pending: PendingPacked) -> Tensor:
-        """Return the rows that all ranks have combined."""
-        assert pending.result is not None
-        return pending.result
+        return self.start_packed(*args).get()
 
     def _all_to_all(self, rows: Tensor) -> Tensor:
         sent = rows.flatten(1)
@@ -202,10 +197,12 @@ class Link:
         self._agree(torch.tensor([0]))
         self._sums = [sum(column) for column in rows.T[1:].tolist()]
 
-    def start_sums(self, values: list[float], step: int) -> Callable[[], tuple[list[float], int]]:
-        """Let the next vote sum numbers over all ranks; return what reads the sums and the number of contributors."""
-        self._terms = values if self.inside is None else self.inside.start_sums(values, step)()[0]
-        return lambda: (self._sums, len(self.contributors))
+    def start_sums(self, values: list[float], step: int) -> Pending[tuple[list[float], int]]:
+        """Let the next vote sum numbers over all ranks; the result has the sums and the number of contributors."""
+        if self.inside is not None:
+            values, _ = self.inside.start_sums(values, step).get()
+        self._terms = values
+        return Pending(lambda: (self._sums, len(self.contributors)))
 
     def _run(self, operation: str, *calls: tuple[Any, ...]) -> None:
         if self._group is not None:

@@ -313,7 +313,7 @@ class Recovery:
         self.model.replica.load_state_dict(ours["replica"])
         self.model.load_fragments(ours["fragments"], ours["buffers"])
         self._strategy.lr_compensation = ours["lr_compensation"]
-        self.model.round.meter.reset(ours["lr_factor"])
+        self.model.round.meter.set_factors(ours["lr_factor"])
         if ours.get("is_prefetched"):
             self.model.put_shared(self.model.replica.tensors)
         self._positions = {self.model.replica.num_steps: ours["position"]}

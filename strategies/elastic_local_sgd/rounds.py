@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from itertools import compress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from lightning.pytorch.utilities import rank_zero_warn
@@ -16,9 +16,14 @@ from lightning_sgd._tensors.devices import to_host
 from lightning_sgd._tensors.shards import is_sharded
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, elements, real
 from lightning_sgd.functional.distributed.outer_optimizer import fragment_of
-from lightning_sgd.strategies._averaging.mean_model import BufferPolicy, MeanModel
-from lightning_sgd.strategies._averaging.round_means import average_narrow, packed_buckets
-from lightning_sgd.strategies._averaging.rounds import Rounds, RoundSettings
+from lightning_sgd.strategies._averaging.buffer_means import (
+    BufferPolicy,
+    average_narrow,
+    packed_buckets,
+)
+from lightning_sgd.strategies._averaging.mean_model import MeanModel
+from lightning_sgd.strategies._averaging.round_settings import Peers, RoundSettings
+from lightning_sgd.strategies._averaging.rounds import Rounds
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._comm.fingerprints import checksums
 from lightning_sgd.strategies._weights.buffers import ModuleBuffers, from_bytes, to_bytes
@@ -53,12 +58,15 @@ class CommittedModel(MeanModel):
         buffer_policy: BufferPolicy,
     ) -> None:
         tensors = list(module.parameters()), ModuleBuffers(module, by_kind=buffer_policy == "auto")
-        super().__init__(exchange, [optimizer], *tensors, lambda _: None, buffer_policy, "keep")
+        super().__init__(
+            exchange, [optimizer], *tensors, lambda _: None, buffer_policy, settings.compression
+        )
         self.link = link
         self.module = module
         self.replica = self.replicas[0]
-        self.rounds = Rounds(self.replicas, replace(settings, peers=link, is_elastic=True))
-        self.round = self.rounds[0]
+        settings = replace(settings, peers=cast("Peers", link), is_elastic=True)
+        self.rounds = Rounds(self.replicas, settings)
+        self.round = self.rounds[self.replica]
         self.num_fragments = settings.num_fragments
         assert self.round.origin is not None
         self.origin = self.round.origin
@@ -67,6 +75,7 @@ class CommittedModel(MeanModel):
         self._initial_buffers = dict(zip(buffers, checksums(list(buffers.values())), strict=True))
         self._num_invalid = {name: _count_invalid(x) for name, x in self._checked_buffers().items()}
         self._final: dict[Tensor, Tensor] = {}
+        self._has_warned = False
         self.replica.on_change.append(self._roll_back_frozen)
 
     def begin_step(self) -> None:
@@ -105,7 +114,8 @@ class CommittedModel(MeanModel):
 
     def stage_round(self, fragment: int) -> Callable[[], None]:
         """Average a fragment, and with the last one the buffers."""
-        commit_weights = self.round.stage(fragment)
+        exchange = self.round.start(fragment, self.round.buffers(fragment))
+        exchange.pending.wait()
         has_buffers = fragment == self.num_fragments - 1
         named = self._averaged_buffers() if has_buffers else {}
         sums = self.checksums(list(named.values())) if named else []
@@ -114,7 +124,7 @@ class CommittedModel(MeanModel):
             self._warn_of_large(list(means))
 
         def commit() -> None:
-            commit_weights()
+            self.round.finish(exchange)
             if self.link.rank not in self.link.contributors:
                 self.round.meter.discard()  # its displacement is not part of the mean
             if self.num_fragments == 1:
@@ -128,13 +138,18 @@ class CommittedModel(MeanModel):
 
         return commit
 
+    def drop_feedback(self) -> None:
+        """Drop the rounding errors of the compression."""
+        for each in self.round.codec.feedback:
+            each.residuals = {}
+
     def _warn_of_large(self, buffers: list[Tensor]) -> None:
-        compression = self.rounds.settings.compression if self.link.num_ranks > 1 else None
-        large = self._periods(buffers, compression)
+        large = self.buffers.periods(buffers) if self.link.num_ranks > 1 else {}
         if large:
             self._has_warned = True
+            name = min(self.buffers.names(list(large)))
             rank_zero_warn(
-                f"Buffers such as `{min(self._names([*large]))}` take more bytes than the compressed weights. Every "
+                f"Buffers such as `{name}` take more bytes than the compressed weights. Every "
                 'round sends them, because validation uses the last one. Pass `buffers="local"` to let each replica '
                 "keep its own."
             )
@@ -166,7 +181,7 @@ class CommittedModel(MeanModel):
             fresh = self.statistics.estimate(self._weights_hash())
         finally:
             copy_all_(weights.tensors, own)
-        if self.buffer_policy == "local":
+        if self.buffers.policy == "local":
             return fresh
         values = list(fresh.values())
         means = self._mean_of(self._differing(values, self.checksums(values)))
@@ -177,7 +192,7 @@ class CommittedModel(MeanModel):
         return checksums(tensors) if self.exchange is None else self.exchange.checksums(tensors)
 
     def _averaged_buffers(self) -> dict[str, Tensor]:
-        return {} if self.buffer_policy == "local" else dict(self._named_buffers())
+        return {} if self.buffers.policy == "local" else dict(self._named_buffers())
 
     def _checked_buffers(self) -> dict[str, Tensor]:
         # float8, as in a quantized base model, has no reductions, and sparse tensors no comparisons.
@@ -202,7 +217,9 @@ class CommittedModel(MeanModel):
         flags = self.link.largest(mine) if tensors else []
         discrete = [x for x, has_mean in zip(tensors, flags, strict=True) if not has_mean]
         means = self._first_of(discrete)
-        large = {x: elements(x).detach().clone() for x in self._large([*compress(tensors, flags)])}
+        large = {
+            x: elements(x).detach().clone() for x in self.buffers.large([*compress(tensors, flags)])
+        }
         for flat, dtype in packed_buckets([], list(large.values())):
             average_narrow(flat, dtype, self.link.inside, self.link, Purpose.ROUND, self._step)
             flat.unpack()
@@ -240,7 +257,7 @@ class CommittedModel(MeanModel):
         self.put_shared(shared)
         copy_all_(list(map(elements, values)), list(map(real, values.values())))
         replaced = {*shared, *values}
-        others = [x for x in (*self._parameters, *self._buffers) if x not in replaced]
+        others = [x for x in (*self._parameters, *self.buffers.all) if x not in replaced]
         varying = set(self.exchange.differing(others, self._step) if self.exchange else ())
         self.identical = [x for x in others if x not in varying]
         if not self._final:  # which has them
@@ -270,20 +287,16 @@ class CommittedModel(MeanModel):
         finally:
             self.is_closed = was_closed
 
-    def state_dict(self) -> dict[str, Any]:
-        """Return the shared weights and buffers, and the state of the outer optimizer."""
-        return self.rounds.shared_state("outer") | {"buffers": dict(self.committed_buffers)}
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore :meth:`state_dict`, or the outer state of ``LocalSGDStrategy``."""
+    def reset(self, buffers: Mapping[str, Tensor]) -> None:
+        """Forget all rounds, and take the committed buffers of another state."""
         self._final = {}
         self.round.load_state_dict({})
-        self.rounds.load_shared_state(state, "outer")
-        self.committed_buffers = {name: x.clone() for name, x in state.get("buffers", {}).items()}
+        self.rounds.load_shared_state({}, None)
+        self.committed_buffers = {name: x.clone() for name, x in buffers.items()}
 
     def load_fragments(self, fragments: Mapping[int, Any], buffers: Mapping[str, Tensor]) -> None:
         """Restore every fragment of the origin, and the committed buffers."""
-        self.load_state_dict({"buffers": buffers})
+        self.reset(buffers)
         self.origin.load_fragments(self.replica.tensors, fragments)
 
 

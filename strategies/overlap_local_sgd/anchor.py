@@ -22,8 +22,11 @@ from lightning_sgd.functional.distributed.overlap_local_sgd import (
     pull_back_,
     velocity_scale,
 )
-from lightning_sgd.strategies._averaging.round_means import Mean
-from lightning_sgd.strategies._averaging.rounds import Round, RoundSettings
+from lightning_sgd.strategies._averaging.codecs import Mean
+from lightning_sgd.strategies._averaging.round import Round
+from lightning_sgd.strategies._averaging.round_settings import RoundSettings
+from lightning_sgd.strategies._averaging.shortening_meter import ShorteningMeter
+from lightning_sgd.strategies._averaging.updates import Exchange, OuterStep
 from lightning_sgd.strategies._comm.collectives import Collectives, Purpose
 from lightning_sgd.strategies._weights.parameters import (
     OptimizerParameters,
@@ -64,96 +67,85 @@ class Motion:
 
     Attributes:
         velocity: Its velocity [v].
-        models: The pulled-back models, whose ``mean`` is being computed; empty if they travel compressed.
         lr: The learning rate at the last boundary, and in ``scale`` its ratio to the one before.
         samples: Of the last boundary, for the compensation of the learning rate.
     """
 
     velocity: FlatBuffers = field(default_factory=lambda: FlatBuffers([]))
-    models: FlatBuffers = field(default_factory=lambda: FlatBuffers([]))
-    mean: Mean | None = None
     lr: float = 0.0
     scale: float = 1.0
     samples: Samples = field(default_factory=Samples)
 
 
-class AnchorRound(Round):
-    """A round whose origin is the anchor [z]: the mean of the models one round ago, with momentum.
+class Anchor(OuterStep):
+    """Pulls the weights towards their origin, the anchor [z], which follows the mean with momentum.
 
     Args:
-        holders: The ranks that hold the same anchor; the first one saves it.
         pullback: Fraction of the way back to the anchor [α].
         momentum: Momentum of the anchor [β].
         scales_with_lr: Whether the velocity stays in proportion to the learning rate.
         may_log: Tells at a boundary whether its distance may be logged before the fragment's next one.
-    """
 
-    is_delayed = True
-    origin: OuterOptimizer
+    Attributes:
+        distances: Of each fragment from the anchor, before its last pullback; ``None`` if that was not measured.
+    """
 
     def __init__(
         self,
+        meter: ShorteningMeter,
+        origin: OuterOptimizer,
         replica: OptimizerParameters,
-        settings: RoundSettings,
         *,
-        holders: Collectives,
         pullback: float,
         momentum: float,
         scales_with_lr: bool,
         may_log: Callable[[OptimizerParameters], bool],
     ) -> None:
-        super().__init__(replica, settings)
-        self.holders = holders
+        super().__init__(meter, origin)
+        self.replica = replica
         self.pullback = pullback
         self.momentum = momentum
         self.scales_with_lr = scales_with_lr
         self.may_log = may_log
-        self.motions = [Motion() for _ in range(self.num_fragments)]
+        self.motions = [Motion() for _ in range(origin.num_fragments)]
+        self.distances: dict[int, Tensor | None] = {}
 
-    def follow(self, tensors: list[Tensor]) -> None:
-        """Average other parameters from now on, and measure them anew."""
-        super().follow(tensors)
-        for motion in self.motions:
-            motion.samples = Samples()
-
-    def begin_step(self, may_differ: bool = False) -> None:
-        """Let the anchor follow the parameters; new ones have no velocity."""
-        before = list(self.origin.weights)
-        tensors = self.tensors
-        super().begin_step(may_differ)
-        if same_tensors(before, tensors):
-            return
-        for fragment, motion in enumerate(self.motions):
-            velocity = FlatBuffers(self.origin.flats[fragment].views)
-            copy_matching_(tensors, velocity.views, before, motion.velocity.views)
-            motion.velocity = velocity
-            if not self.feedback:
-                motion.models = self._buffers(fragment)
-        if same_tensors(self.motions[0].models.tensors, self.replica.tensors):
-            self.replica.finish_exchange = self.wait  # the evaluation uses the same buffers
-
-    def synchronize(self, fragment: int) -> None:
-        """Pull the parameters back, and start averaging them."""
-        self._move_anchor(fragment)
+    def prepare(self, weights: FlatBuffers, fragment: int, *, is_finite: bool) -> None:
+        """Pull the parameters back."""
         motion = self.motions[fragment]
         anchor = self.origin.flats[fragment]
-        parts = self._parts(self.tensors, fragment)
-        models = FlatBuffers(parts) if self.feedback else motion.models
-        models.pack(parts)
-        self._measure(motion, models, anchor)
-        self._moved[fragment] = None
+        self._measure(motion, weights, anchor)
+        self.distances[fragment] = None
         if self.may_log(self.replica):
-            self._moved[fragment] = flat_distance(models, anchor, is_finite=self._is_finite)
-        for model, target in zip(models.buffers, anchor.buffers, strict=True):
+            self.distances[fragment] = flat_distance(weights, anchor, is_finite=is_finite)
+        for model, target in zip(weights.buffers, anchor.buffers, strict=True):
             model[:HEADER].zero_()  # the tag of an evaluation must not reach the anchor
-            for weights, toward in chunks(model, target):
-                pull_back_(weights, toward, self.pullback, is_finite=self._is_finite)
-        models.unpack(parts)
+            for own, toward in chunks(model, target):
+                pull_back_(own, toward, self.pullback, is_finite=is_finite)
+        weights.unpack()
         # The learning rate at the start of a round: when it is finished depends on validation and checkpoints.
         lr = float(self.replica.optimizer.param_groups[0]["lr"])
         motion.scale = velocity_scale(lr, motion.lr) if self.scales_with_lr else 1.0
         motion.lr = lr
-        motion.mean = self._start(models, fragment)
+
+    def apply(self, exchange: Exchange, mean: Mean, *, is_finite: bool) -> None:
+        """Move the anchor; the parameters stay as they are."""
+        motion = self.motions[exchange.fragment]
+        origin = self.origin.flats[exchange.fragment]
+        momentum = self.momentum * motion.scale
+        targets = mean.read()
+        if motion.samples.pulled:
+            motion.samples.mean = self.sample(targets)
+        for buffers in zip(origin.buffers, motion.velocity.buffers, targets.buffers, strict=True):
+            for anchor, velocity, target in chunks(*buffers):
+                move_anchor_(anchor, velocity, target, momentum, is_finite=is_finite)
+
+    def relayout(self, before: list[Tensor]) -> None:
+        """Move the velocities; new parameters have none."""
+        for anchor, motion in zip(self.origin.flats, self.motions, strict=True):
+            velocity = FlatBuffers(anchor.views, alignment=anchor.alignment)
+            copy_matching_(list(self.origin.weights), velocity.views, before, motion.velocity.views)
+            motion.velocity = velocity
 
     def _measure(self, motion: Motion, models: FlatBuffers, anchor: FlatBuffers) -> None:
         """Count the round whose mean has arrived, and sample the one that ends, before the pullback."""
@@ -165,72 +157,116 @@ class AnchorRound(Round):
         for moved, resting, mean in zip(last.moved, last.resting, last.mean, strict=False):
             # The pullback has left 1 − α of the mean displacement.
             self.meter.add(products(moved, (mean - resting) / (1 - self.pullback)))
-        self.meter.start(self.replica.num_steps)
-        ends = self._sample(models)
-        targets = self._sample(anchor)
+        ends = self.sample(models)
+        targets = self.sample(anchor)
         motion.samples = Samples(
             moved=[end - begin for end, begin in zip(ends, last.pulled, strict=False)],
             pulled=[x.lerp(z, self.pullback) for x, z in zip(ends, targets, strict=True)],
             resting=[x.lerp(z, self.pullback) for x, z in zip(last.mean, targets, strict=False)],
         )
 
-    def _sample(self, flat: FlatBuffers) -> list[Tensor]:
-        return [values for _, values in sample(flat.views, self.tensors)]
+    def sample(self, flat: FlatBuffers) -> list[Tensor]:
+        """Return the elements of a fragment that the meter sees."""
+        return [values for _, values in sample(flat.views, list(self.origin.weights))]
+
+
+class AnchorRound(Round):
+    """Each fragment travels for a whole period. Its round may finish earlier, since that moves only the anchor.
+
+    Args:
+        holders: The ranks that hold the same anchor; the first one saves it.
+        **rule: The arguments of :class:`Anchor`.
+    """
+
+    is_delayed = True
+    origin: OuterOptimizer
+    update: Anchor
+
+    def __init__(
+        self,
+        replica: OptimizerParameters,
+        settings: RoundSettings,
+        *,
+        holders: Collectives,
+        **rule: Any,
+    ) -> None:
+        self.holders = holders
+        self._rule = rule
+        self._travelling: dict[int, Exchange] = {}
+        self._models: dict[int, FlatBuffers] = {}
+        super().__init__(replica, settings)
+
+    def _make_update(self) -> Anchor:
+        return Anchor(self.meter, self.origin, self.replica, **self._rule)
+
+    def synchronize(self, fragment: int) -> None:
+        """Finish the last round of a fragment, and start its next one."""
+        if fragment in self._travelling:
+            self.finish(self._travelling.pop(fragment))
+        exchange = self.start(fragment, self.buffers(fragment))
+        exchange.weights = FlatBuffers([])  # a compressed exchange no longer needs them
+        self._travelling[fragment] = exchange
+
+    def buffers(self, fragment: int) -> FlatBuffers:
+        """Return new buffers for a compressed exchange, and otherwise those in which the fragment always travels."""
+        parts = self._parts(self.tensors, fragment)
+        if self.codec.feedback:
+            return FlatBuffers(parts, alignment=self.codec.alignment)
+        if fragment not in self._models:
+            self._models[fragment] = super().buffers(fragment)
+            if same_tensors(parts, self.replica.tensors):
+                self.replica.finish_exchange = self.wait  # the evaluation uses the same buffers
+        self._models[fragment].tensors = parts
+        return self._models[fragment]
 
     def wait(self) -> None:
-        """Wait for the pending means, and move the anchor; the parameters stay as they are."""
+        """Finish all rounds."""
         self.meter.wait()
-        for fragment in range(self.num_fragments):
-            self._move_anchor(fragment)
+        for fragment in sorted(self._travelling):
+            self.finish(self._travelling.pop(fragment))
 
-    def _move_anchor(self, fragment: int) -> None:
-        motion = self.motions[fragment]
-        mean, motion.mean = motion.mean, None
-        if mean is None:
-            return
-        mean.wait()
-        origin = self.origin.flats[fragment]
-        targets = mean.read()
-        if motion.samples.pulled:
-            motion.samples.mean = self._sample(targets)
-        for buffers in zip(origin.buffers, motion.velocity.buffers, targets.buffers, strict=True):
-            for anchor, velocity, target in chunks(*buffers):
-                move_anchor_(
-                    anchor,
-                    velocity,
-                    target,
-                    self.momentum * motion.scale,
-                    is_finite=self._is_finite,
-                )
+    def distances(self) -> list[Tensor | None]:
+        """Return those that the last pullbacks have measured."""
+        return list(self.update.distances.values())
+
+    def follow(self, tensors: list[Tensor]) -> None:
+        """Average other parameters from now on, and measure them anew."""
+        super().follow(tensors)
+        self._models = {}
+        for motion in self.update.motions:
+            motion.samples = Samples()
 
     def own_states(self) -> list[Any]:
         """Return for each fragment the learning rate, and on rank 0 anchor and velocity, which all ranks share."""
         states: list[dict[str, Any]] = []
         has_anchor = bool(self.origin.weights)
-        for anchor, motion in zip(self.origin.flats, self.motions, strict=True):
+        for anchor, motion in zip(self.origin.flats, self.update.motions, strict=True):
             state: dict[str, Any] = {"lr": motion.lr, "has_anchor": has_anchor}
             if motion.samples.pulled:
                 state["samples"] = dict(vars(motion.samples))
             if has_anchor and self.holders.rank == 0:
-                state["anchor"] = anchor.buffers
-                state["velocity"] = motion.velocity.buffers
+                state["anchor"] = anchor.to_dense().buffers
+                state["velocity"] = motion.velocity.to_dense().buffers
             states.append(state)
         return states
 
     def load_own_states(self, states: Iterator[Any]) -> None:
         """Restore :meth:`own_states`; rank 0 sends anchor and velocity."""
         self.origin.load_state_dict([], {})  # of the trial of a finder
-        self.motions = [Motion() for _ in self.motions]
-        for fragment, (motion, state) in enumerate(zip(self.motions, states, strict=False)):
+        self._travelling = {}
+        self.update.motions = [Motion() for _ in self.update.motions]
+        for fragment, (motion, state) in enumerate(zip(self.update.motions, states, strict=False)):
             motion.lr = state["lr"]
             if not state["has_anchor"]:
                 continue
             self.begin_step()
-            flats = {"anchor": self.origin.flats[fragment], "velocity": motion.velocity}
+            anchor = self.origin.flats[fragment]
             if "samples" in state:
-                motion.samples = Samples.restore(state["samples"], self._sample(flats["anchor"]))
-            for key, flat in flats.items():
+                motion.samples = Samples.restore(state["samples"], self.update.sample(anchor))
+            for key, flat in {"anchor": anchor, "velocity": motion.velocity}.items():
+                dense = flat.to_dense()
                 if key in state:
-                    copy_all_(flat.buffers, state[key])
-                self.holders.broadcast(flat, Purpose.STATE, self.replica.num_steps)
+                    copy_all_(dense.buffers, state[key])
+                self.holders.broadcast(dense, Purpose.STATE, self.replica.num_steps)
+                flat.copy_(dense)
             self._began_finite = None

@@ -29,13 +29,12 @@ from lightning_sgd.functional.distributed.outer_optimizer import (
 )
 from lightning_sgd.functional.distributed.overlap_local_sgd import effective_step
 from lightning_sgd.functional.distributed.quantization import Compression
-from lightning_sgd.strategies._averaging.choices import Auto, SavedRun
-from lightning_sgd.strategies._averaging.mean_model import BufferPolicy
+from lightning_sgd.strategies._averaging.buffer_means import BufferPolicy
+from lightning_sgd.strategies._averaging.choices import Auto, SavedRun, describe_warm_up
 from lightning_sgd.strategies._averaging.parameter_averaging import (
     InitialWeights,
     ParameterAveragingStrategy,
     StartMethod,
-    describe_warm_up,
 )
 from lightning_sgd.strategies._averaging.rounds import Rounds
 from lightning_sgd.strategies._core.step import Phase
@@ -157,6 +156,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
     """
 
     period: int
+    _is_blocking = False
 
     metric_keys: ClassVar[tuple[str, ...]] = (
         "comm/bytes_per_step",
@@ -277,9 +277,8 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
     def _choices(self) -> dict[str, Any]:
         return super()._choices() | {"measures_anchor": self._measures_anchor}
 
-    @property
     def _uses_measured_factor(self) -> bool:
-        return super()._uses_measured_factor and (self._measures_anchor or not self._has_anchor)
+        return super()._uses_measured_factor() and (self._measures_anchor or not self._has_anchor)
 
     def compensates(self) -> bool:
         """Tell whether any optimizer's steps are scaled, as all are under the anchor."""
@@ -338,7 +337,7 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
     def _make_rounds(self) -> Rounds:
         settings = self._round_settings()
         if self._peers is None and self.make_outer is None:
-            return super()._make_rounds()
+            return Rounds(self.replicas, settings, has_joint=False)
         if not self._has_anchor:
             return Rounds(self.replicas, settings, DelayedRound)
         assert self.exchange is not None
@@ -358,23 +357,11 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         """After the warm-up, enlarge the step by as much as the pullback takes away."""
         if replica.num_steps >= self.warmup_steps:
             factor = 1 / effective_step(self.pullback, self.anchor_momentum)
-            self._phases.scope.callback(self._scaled_steps[replica].scale(factor))
+            self._phases.scope.callback(self._compensation.steps[replica].scale(factor))
 
-    def after_step(self, replica: OptimizerParameters) -> None:
-        """At a boundary, pull the model back and start the next average."""
-        if replica.num_steps <= self.warmup_steps:
-            replica.share()
-        else:
-            fragment = self._due_fragment(replica)
-            if fragment is not None:
-                self._synchronize(replica, fragment)
-        self._peak_bytes.end_step(self.traffic)
-
-    def _synchronize(self, replica: OptimizerParameters, fragment: int) -> None:
-        self._rounds.synchronize(replica, fragment)
-        self._rounds.match_moments(replica)
-        if fragment == self.fragments - 1:
-            self._end_period(replica)
+    def average(self, replica: OptimizerParameters, fragment: int = 0) -> None:
+        """Continue from the mean that has arrived, and start the next."""
+        super().average(replica, fragment)
         if not self.in_background:
             self._wait()
 
@@ -400,23 +387,23 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
         """Return the peak of the traffic, and how far this rank's model was from the anchor at the last boundary."""
         moved = [x for each in self._rounds for x in each.distances()]
         distance = self._distance_metric("overlap/anchor_distance", moved)
-        return self._peak_bytes.take() | distance | self._compensation_metrics()
+        return self._peak_bytes.take() | distance | self._compensation.metrics()
 
     def own_state(self) -> dict[str, Any]:
-        """Finish pending averages, and return anchors with their velocities."""
-        return self._own_state(self.own_keys[0])
+        """Add the anchors with their velocities, or this rank's weights at the start of the pending exchange."""
+        state = super().own_state()
+        return state | {self.own_keys[0]: [x for each in self._rounds for x in each.own_states()]}
 
     def load_own_state(self, state: dict[str, Any]) -> None:
-        """Restore anchors and velocities, or this rank's weights at the start of the pending exchange."""
-        self._load_own_state(state, self.own_keys[0])
+        """Restore :meth:`own_state`."""
+        entries = iter(state.get(self.own_keys[0], ()))
+        for each in self._rounds:
+            each.load_own_states(entries)
+        super().load_own_state(state)
 
-    def shared_state(self) -> dict[str, Any]:
-        """Return the choices, and the states of the outer optimizers."""
-        return self._shared_state(None if self._has_anchor else "delayed")
-
-    def load_shared_state(self, state: dict[str, Any]) -> None:
-        """Restore the states of the outer optimizers."""
-        self._load_shared_state(state, None if self._has_anchor else "delayed")
+    @property
+    def _origins_key(self) -> str | None:
+        return None if self._has_anchor else "delayed"
 
 
 def _saved_anchor(saved: SavedRun) -> bool:

@@ -8,7 +8,7 @@ from support.devices import DEVICE
 from support.parameters import gradients, parameters, run
 from support.settings import ONE_GRAPH
 
-from lightning_sgd.strategies._averaging.compensation import Kind, probe
+from lightning_sgd.strategies._averaging.scaled_step import Kind, probe
 
 COUNT_ON_THE_HOST = {"TRSGD", "TRAdam", "MLBFGS"}
 """What they do next depends on a count, so a replayed graph would repeat one step for ever; they refuse."""

@@ -21,7 +21,7 @@ from lightning_sgd import (
 )
 from lightning_sgd._run.finding import full_text
 from lightning_sgd._run.message import advice_lines
-from lightning_sgd.strategies._averaging.compensation import ScaledStep
+from lightning_sgd.strategies._averaging.scaled_step import ScaledStep
 from lightning_sgd.strategies._checkpoints.contents import KEY, with_ranks
 
 
@@ -84,7 +84,7 @@ def test_a_saved_period_stays_unless_it_is_too_long_for_more_replicas(before, af
 def test_any_argument_of_the_anchor_selects_it(settings, rule):
     strategy = chosen(partial(OverlapLocalSGDStrategy, **settings))
     assert (strategy.outer_optimizer, strategy.state_policy) == (rule, "match")
-    assert strategy._uses_measured_factor
+    assert strategy._uses_measured_factor()
 
 
 @pytest.mark.parametrize("name", ["local_sgd", "gossip_pga", "overlap_local_sgd"])
@@ -122,13 +122,13 @@ def test_the_anchor_of_0_7_0_gets_no_measured_factor(released):
     saved_config = chosen(partial(make, 2, 0.6, 0.7, outer_optimizer="average"))
     for strategy in first, chosen(make, 4, checkpoint_of(first)), saved_config:
         assert strategy.compensates()
-        assert (strategy._uses_measured_factor, strategy.state_policy) == (False, "keep")
+        assert (strategy._uses_measured_factor(), strategy.state_policy) == (False, "keep")
 
 
 def test_the_anchor_with_all_of_the_papers_arguments_gets_the_defaults():
     strategy = chosen(partial(OverlapLocalSGDStrategy, 2, 0.6, 0.7, outer_optimizer="average"))
     assert strategy.compensates()
-    assert (strategy._uses_measured_factor, strategy.state_policy) == (True, "match")
+    assert (strategy._uses_measured_factor(), strategy.state_policy) == (True, "match")
 
 
 @pytest.mark.parametrize("other", [None, "byzantine", "gossip_pga"])
@@ -155,7 +155,9 @@ def test_other_values_are_rejected(value):
 
 def with_optimizer(strategy, make, **settings):
     built = chosen(strategy, **settings)
-    built._scaled_steps = {0: ScaledStep(make([torch.nn.Parameter(torch.ones(3, 5))]), warns=False)}
+    built._compensation.steps = {
+        0: ScaledStep(make([torch.nn.Parameter(torch.ones(3, 5))]), warns=False)
+    }
     return built
 
 

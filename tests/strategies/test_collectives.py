@@ -234,7 +234,6 @@ def test_own_weights_come_back_bit_by_bit_also_after_a_failure(tmp_path, fails):
             buffers_of(statistics),
             lambda _: None,
             "average",
-            "keep",
         )
         ours.replicas[0].step()
         try:
@@ -274,9 +273,9 @@ def test_buffers_that_never_change_keep_every_bit(tmp_path):
         constants[0] = rank  # or the buffer is not sent at all
         optimizer = torch.optim.SGD([weights.requires_grad_()], lr=0.1)
         ours = MeanModel(
-            exchange(), [optimizer], [], buffers_of(constants), lambda _: None, "average", "keep"
+            exchange(), [optimizer], [], buffers_of(constants), lambda _: None, "average"
         )
-        ours.average(ours.replicas[0])
-        return bool(torch.equal(constants[1:], before[1:]))
+        ours.buffers.after_period(ours.replicas[0], 0)
+        return bool(constants[0] == 3 and torch.equal(constants[1:], before[1:]))
 
     assert run_ranks(work, 7, tmp_path) == [True] * 7

@@ -20,16 +20,21 @@ from support.replica_training import (
     train_each,
 )
 from support.strategy_training import loader, sgd
+from support.threaded_rounds import on_threads, round_of
 from support.training import Regression, loss_of, trainer
 from support.waiting import HANG_SECONDS, HANG_TIMEOUT
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from lightning_sgd import LocalSGDStrategy, OverlapLocalSGDStrategy
+from lightning_sgd.functional.distributed.outer_optimizer import PRESETS
 from lightning_sgd.functional.distributed.quantization import FORMATS
 from lightning_sgd.functional.distributed.traffic import Traffic
-from lightning_sgd.strategies._averaging.rounds import Round, RoundSettings
+from lightning_sgd.strategies._averaging.round import Round
+from lightning_sgd.strategies._averaging.round_settings import RoundSettings
 from lightning_sgd.strategies._comm import replica_groups
+from lightning_sgd.strategies._comm.in_flight import Pending
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters
+from lightning_sgd.strategies.overlap_local_sgd.anchor import AnchorRound
 from lightning_sgd.strategies.overlap_local_sgd.delayed_rounds import DelayedRound
 
 
@@ -66,7 +71,7 @@ def by_hand(kind, num_ranks, method):
     send, exchange = partial(with_feedback, errors, kind, sizes), few_bits.Exchange(kind, sizes)
 
     def mean_displacement(x):
-        if kind in few_bits.LEVELS:
+        if kind in (None, *few_bits.LEVELS):
             return torch.from_numpy(exchange((x - z).numpy()))
         return send_mean(errors, send, x - z)
 
@@ -98,6 +103,51 @@ def by_hand(kind, num_ranks, method):
     return torch.stack(trace, dim=1)
 
 
+ANCHOR = {"pullback": 0.6, "momentum": 0.7, "scales_with_lr": True, "may_log": lambda _: False}
+ROUNDS = {
+    "average": {},
+    "anchor": {"kind": partial(AnchorRound, holders=None, **ANCHOR)},
+    "delayed": {"kind": DelayedRound, "make_outer": PRESETS["nesterov"]},
+}
+
+
+def in_rounds(compression, method, num_replicas, size=1, num_fragments=1):
+    """Return the same for each rank, from our rounds between threads."""
+    modules = [Whole() for _ in range(num_replicas * size)]  # threads share the random generator
+
+    def work(peers):
+        module, trace = modules.pop(), []
+        optimizer = module.configure_optimizers()
+        settings = ROUNDS[method] | {"num_fragments": num_fragments}
+        ours = round_of(peers, module, optimizer, compression, **settings)
+        for step in range(14):
+            optimizer.zero_grad()
+            loss_of(module.net, batches(peers.rank, num_replicas)[step % 7]).backward()
+            optimizer.step()
+            if step % 2:
+                ours.synchronize(step // 2 % num_fragments)
+            trace.append(parameters_to_vector(module.parameters()).detach())
+        return torch.stack(trace)
+
+    return torch.stack(on_threads(work, num_replicas, size))
+
+
+@pytest.mark.parametrize("method", ROUNDS)
+@pytest.mark.parametrize("compression", [None, *FORMATS])
+def test_every_round_is_that_of_the_plain_loop(compression, method):
+    # A mean of three signs has ties in a tensor of one element, which the last bit of float64 decides.
+    count = 2 if compression == "int1" else 3
+    expected = by_hand(compression, count, method)
+    torch.testing.assert_close(in_rounds(compression, method, count), expected, **EXACT)
+
+
+@pytest.mark.parametrize("method", ROUNDS)
+@pytest.mark.parametrize("compression", ["bf16", "int4", "int2"])
+def test_slices_are_quantized_as_the_whole_model_is(compression, method):
+    whole, sliced = (in_rounds(compression, method, 2, size, num_fragments=2) for size in (1, 3))
+    torch.testing.assert_close(sliced, whole.repeat_interleave(3, dim=0), **EXACT)
+
+
 METHODS = {
     "average": partial(LocalSGDStrategy, period=2),
     "anchor": partial(OverlapLocalSGDStrategy, outer_optimizer="average", lr_compensation=False),
@@ -107,7 +157,7 @@ METHODS = {
 
 @pytest.mark.ranks
 def test_every_step_is_that_of_the_plain_loop(tmp_path):
-    cases = [("average", "bf16"), ("average", "int4"), ("anchor", "int8"), ("delayed", "int4")]
+    cases = [("average", "bf16"), ("anchor", "int8"), ("delayed", "int2")]
     runs = [(partial(METHODS[method], compression=kind), Whole) for method, kind in cases]
     runs.append((partial(runs[-1][0], overlap=False), Whole))
     *found, blocking = train_each(tmp_path, 3, runs)
@@ -120,29 +170,14 @@ def test_every_step_is_that_of_the_plain_loop(tmp_path):
 
 
 @pytest.mark.ranks
-def test_few_bits_move_an_anchor_and_an_outer_optimizer_as_in_the_plain_loop(tmp_path):
-    cases = [("anchor", "int1"), ("delayed", "int2")]
-    runs = [(partial(METHODS[method], compression=kind), Whole) for method, kind in cases]
-    for (method, kind), ranks in zip(cases, train_each(tmp_path, 2, runs), strict=True):
-        trace = torch.stack([each["trace"] for each in ranks])
-        torch.testing.assert_close(trace, by_hand(kind, 2, method), **EXACT)
-
-
-@pytest.mark.ranks
-def test_slices_are_quantized_as_the_whole_model_is(tmp_path):
-    strategies = [
-        partial(
-            LocalSGDStrategy, period=2, fragments=2, outer_optimizer="adam", compression="int4"
-        ),
-        partial(OverlapLocalSGDStrategy, pullback=0.6, fragments=2, compression="int8"),
-    ]
-    expected = train_each(tmp_path, 2, [(each, Whole) for each in strategies])
-    runs = [(partial(each, ranks_per_replica=2), Whole) for each in strategies]
-    *found, sharded = train_each(tmp_path, 4, [*runs, (runs[-1][0], Sharded)])
-    for actual, single in zip(found, expected, strict=True):
-        assert_same_run(actual, single)
+def test_a_replica_sends_slices_or_shards(tmp_path):
+    strategy = partial(OverlapLocalSGDStrategy, pullback=0.6, fragments=2, compression="int8")
+    (single,) = train_each(tmp_path, 2, [(strategy, Whole)])
+    runs = [(partial(strategy, ranks_per_replica=2), module) for module in (Whole, Sharded)]
+    sliced, sharded = train_each(tmp_path, 4, runs)
+    assert_same_run(sliced, single)
     # Shards have other blocks, and so other rounding errors.
-    torch.testing.assert_close(sharded[0]["final"], expected[-1][0]["final"], rtol=0, atol=5e-4)
+    torch.testing.assert_close(sharded[0]["final"], single[0]["final"], rtol=0, atol=5e-4)
     assert torch.equal(sharded[0]["final"], sharded[2]["final"])
 
 
@@ -177,8 +212,7 @@ def single_peer(**methods):
         num_ranks=1,
         slices=replica_groups.Slices(None),
         means_are_finite=True,
-        start_packed=lambda packed, combine, *_: combine(packed)[None],
-        wait_packed=lambda result: result,
+        start_packed=lambda packed, combine, *_: Pending(result=combine(packed)[None]),
         **methods,
     )
 

@@ -12,7 +12,8 @@ from support.threaded_rounds import on_threads, round_of
 from torch import nn
 
 from lightning_sgd.functional.distributed.outer_optimizer import PRESETS
-from lightning_sgd.strategies._averaging.rounds import Rounds, RoundSettings
+from lightning_sgd.strategies._averaging.round_settings import RoundSettings
+from lightning_sgd.strategies._averaging.rounds import Rounds
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 from lightning_sgd.strategies.overlap_local_sgd.delayed_rounds import DelayedRound
 
@@ -109,7 +110,7 @@ def moves_of(replica):
 def drain(ours):
     """Run rounds without steps, which send what has waited."""
     ours.begin_step()
-    for _ in range(120 if ours.feedback[0].wire.is_rotated else 4):
+    for _ in range(120 if ours.codec.feedback[0].wire.is_rotated else 4):
         ours.synchronize(0)
 
 
@@ -151,8 +152,8 @@ def test_a_replica_that_joins_receives_the_error_of_the_others():
         module.load_state_dict(before[0][1].state_dict())
         ours = round_of(peers, module, torch.optim.SGD(module.parameters()), "int2")
         if peers.rank:
-            ours.feedback = before[peers.rank - 1][0].feedback
-            ours.feedback[0].release_row(peers.rank - 1, 3 / 2)
+            ours.codec.feedback = before[peers.rank - 1][0].codec.feedback
+            ours.codec.feedback[0].release_row(peers.rank - 1, 3 / 2)
         drain(ours)
         return max(distances(module, range(2)))
 
@@ -176,7 +177,7 @@ def test_error_feedback_whose_blocks_cross_tensors_arrives_whole(saved, compress
         sent, returned = blocks(peers.rank, index), blocks(2, index).chunk(2)[peers.rank]
         errors = {"sent 0": sent * 2 / 3, "returned 0": returned / 3}
         rounds.load_own_state({"residuals": [errors], "is_rotated": saved == "int2"})
-        drain(rounds[0])
+        drain(rounds[replica])
         return max(distances(module, range(3)))
 
     assert max(on_threads(work, 2, 2)) < 0.05  # of 13

@@ -126,9 +126,9 @@ def test_a_round_longer_than_the_timeout_is_no_timeout(tmp_path, monkeypatch):
         reports, timeout = exchange.failure_reports, timedelta(minutes=2)
         exchange._queue = in_flight.DeviceQueue(torch.device("cpu"), reports, timeout)
         buffers.pack()
-        pending = exchange.all_reduce_mean_async(buffers, step=8)
+        pending = exchange.start_mean(buffers, step=8)
         clock.now += 600  # the local steps
-        exchange.wait_mean(pending)
+        pending.wait()
         return buffers.views[0].tolist()
 
     assert run_ranks(work, 1, tmp_path) == [[1, 1, 1]]

@@ -59,7 +59,9 @@ def fit(folder, rank, strategy, callbacks, module=Whole, *, num_ranks=2, resume=
     tensors = [*module.state_dict().values(), *run.optimizers[0].state.values()]
     tensors += [each.origin.state_dict() for each in run.strategy._rounds if each.origin]
     tensors += [
-        each.velocity.buffers for x in run.strategy._rounds for each in getattr(x, "motions", [])
+        each.velocity.buffers
+        for x in run.strategy._rounds
+        for each in getattr(x.update, "motions", [])
     ]
     return error, is_finite(tensors), module
 

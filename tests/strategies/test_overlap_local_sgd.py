@@ -273,14 +273,14 @@ class Anchored(Regression):
 
     def on_train_batch_end(self, *_):
         (anchored,) = self.trainer.strategy._rounds
-        (anchor,), (motion,) = anchored.origin.flats, anchored.motions
+        (anchor,), (motion,) = anchored.origin.flats, anchored.update.motions
         mine = {param.untyped_storage().data_ptr() for param in self.parameters()}
         for each in (motion.models, anchor, motion.velocity):
             assert not mine & {b.untyped_storage().data_ptr() for b in each.buffers}
 
     def on_fit_end(self):
         (anchored,) = self.trainer.strategy._rounds
-        (anchor,), (motion,) = anchored.origin.flats, anchored.motions
+        (anchor,), (motion,) = anchored.origin.flats, anchored.update.motions
         views = [
             torch.cat([view.reshape(-1) for view in each.views])
             for each in (anchor, motion.velocity)

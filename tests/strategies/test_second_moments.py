@@ -14,6 +14,7 @@ from torch import nn, optim
 from lightning_sgd.functional.distributed.second_moments import Marginals
 from lightning_sgd.functional.distributed.step_time import BYTES_PER_ELEMENT
 from lightning_sgd.strategies._averaging.moment_matching import DELAY, INTERVAL, MomentMatching
+from lightning_sgd.strategies._comm.in_flight import Pending
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 from lightning_sgd.study.models import LanguageModel
 
@@ -26,13 +27,9 @@ class Peers:
     def __init__(self):
         self.sent = {}
 
-    def all_reduce_mean_async(self, flat, step):
+    def start_mean(self, flat, step):
         self.sent.setdefault(step, []).append(flat.buffers[0].clone())
-        return flat, step
-
-    def wait_mean(self, pending):
-        flat, step = pending
-        flat.buffers[0].copy_(torch.stack(self.sent[step]).mean(dim=0))
+        return Pending(lambda: flat.over([torch.stack(self.sent[step]).mean(dim=0)]))
 
 
 class Pair:

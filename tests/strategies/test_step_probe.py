@@ -9,7 +9,7 @@ import torch
 from torch import optim
 
 from lightning_sgd import MaSS, NovoGrad
-from lightning_sgd.strategies._averaging.compensation import Kind, ScaledStep, probe
+from lightning_sgd.strategies._averaging.scaled_step import Kind, ScaledStep, probe
 
 
 def weights():

@@ -1,8 +1,10 @@
 """int2 and int1 in NumPy, and the package's own packing of blocks to compare with."""
 
 import numpy as np
+import torch
 
-from lightning_sgd.functional.distributed.quantization import FORMATS
+from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
+from lightning_sgd.functional.distributed.quantization import FORMATS, in_chunks
 
 _DIGITS = np.arange(64)[:, None] // [1, 4, 16] % 4
 HADAMARD = (-1.0) ** (_DIGITS[:, None] == _DIGITS).sum(axis=2) / 8
@@ -59,10 +61,38 @@ class Exchange:
         return np.concatenate(means)
 
 
-def pack_blocks(blocks, compression):
-    """Quantize a tensor of shape (m, 256) into bytes, and leave it as it is."""
-    return FORMATS[compression].pack_(blocks.clone())
+def pack_blocks(blocks, compression, errors=None):
+    """Encode a displacement of shape (m, 256), by default without earlier errors."""
+    wire, origin = FORMATS[compression], torch.zeros_like(blocks)
+    errors = torch.zeros_like(blocks) if errors is None else errors
+    packed = torch.empty(len(blocks), wire.block_bytes, dtype=torch.uint8)
+    in_chunks(wire.encode, blocks, origin, errors, packed, is_finite=True)
+    return packed
 
 
 def unpack_blocks(packed, compression):
-    return FORMATS[compression].decode(packed).float()
+    blocks = torch.zeros(len(packed), 256)
+    in_chunks(FORMATS[compression].apply, packed, blocks, blocks)
+    return blocks
+
+
+def average_(origin, moves, ranks, sizes=None):
+    """Add the mean of some displacements to a vector of tensors, with each rank's ``ErrorFeedback``."""
+    wire, sizes = ranks[0].wire, sizes or [len(origin)]
+
+    def packed(vector):
+        flat = FlatBuffers(vector.split(sizes), alignment=wire.alignment)
+        flat.pack()
+        return flat
+
+    flat = packed(origin)
+    (blocks,) = flat.blocks
+    sent = torch.stack(
+        [
+            each.encode(0, packed(now).blocks[0], blocks, len(ranks), is_finite=True)
+            for each, now in zip(ranks, origin + moves, strict=True)
+        ]
+    )
+    means = [each.combine(0, origin.dtype, sent[:, i]) for i, each in enumerate(ranks)]
+    in_chunks(wire.apply, torch.cat(means), blocks, blocks)
+    flat.unpack()

@@ -139,12 +139,15 @@ def train(plugin, settings, folder, resume=None, saver=Save, change=None):
 def round_as_in_0_5_0(monkeypatch):
     """Let blocks cross tensors, and few bits feed back all of a biased error, so that results compare exactly."""
 
-    def send(wire, errors, fed, out):
-        wire.encode_(errors.copy_(fed), out)
+    def send(wire, fed, errors, out):
+        levels, norms = wire._round(fed, out)
+        scales = (norms / (16 * wire.bits)).bfloat16()  # from the root mean square
+        torch.addcmul(fed, levels, scales, value=-1, out=errors)
+        out[:, -2:] = scales.view(torch.uint8)
 
     monkeypatch.setattr(quantization.WireFormat, "alignment", 1)
     monkeypatch.setattr(quantization, "_DELAY", 1)
-    monkeypatch.setattr(quantization._FewBits, "_send_fed_", send)
+    monkeypatch.setattr(quantization._FewBits, "_send_", send)
 
 
 def statistics_as_in_0_7_0():

@@ -6,7 +6,9 @@ from types import SimpleNamespace
 
 import torch
 
-from lightning_sgd.strategies._averaging.rounds import Round, RoundSettings
+from lightning_sgd.strategies._averaging.round import Round
+from lightning_sgd.strategies._averaging.round_settings import RoundSettings
+from lightning_sgd.strategies._comm.in_flight import Pending
 from lightning_sgd.strategies._comm.replica_groups import Slices
 from lightning_sgd.strategies._weights.parameters import OptimizerParameters
 from support.waiting import HANG_SECONDS
@@ -32,11 +34,12 @@ class Peer:
         for buffer in flat.buffers:
             buffer.copy_(self.gather(buffer).mean(dim=0))
 
-    def start_packed(self, packed, combine, *_):
-        return self.gather(combine(self.gather(packed)[:, self.rank]))
+    def start_mean(self, flat, *_):
+        self.all_reduce_mean(flat)
+        return Pending(result=flat)
 
-    def wait_packed(self, result):
-        return result
+    def start_packed(self, packed, combine, *_):
+        return Pending(result=self.gather(combine(self.gather(packed)[:, self.rank])))
 
     def meet(self, *_):
         self.group.barrier.wait()

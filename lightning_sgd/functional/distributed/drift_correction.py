@@ -21,11 +21,8 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._tensors.shards import full_tensor
-from lightning_sgd.functional.distributed.block_layout import BLOCK
-from lightning_sgd.functional.distributed.flat_buffers import elements
-from lightning_sgd.functional.distributed.quantization import FORMATS
-
-_WIRE = FORMATS["int4"]
+from lightning_sgd.functional.distributed.flat_buffers import BLOCK, elements
+from lightning_sgd.functional.distributed.quantization import INT4, in_chunks
 
 
 @torch.no_grad()
@@ -83,12 +80,16 @@ def pack_gradient(mean_gradient: Tensor, num_workers: int) -> Tensor:
     num_blocks = -(-len(mean_gradient) // (num_workers * BLOCK))
     blocks = mean_gradient.new_zeros(num_workers * num_blocks, BLOCK)
     blocks.view(-1)[: len(mean_gradient)] = mean_gradient
-    return _WIRE.pack_(blocks).view(num_workers, num_blocks, _WIRE.block_bytes)
+    packed = blocks.new_empty(len(blocks), INT4.block_bytes, dtype=torch.uint8)
+    in_chunks(INT4.round_, blocks, packed)
+    return packed.view(num_workers, num_blocks, INT4.block_bytes)
 
 
 def mean_of_parts(parts: Tensor, dtype: torch.dtype) -> Tensor:
     """Average the same part of all workers' :func:`pack_gradient`, and encode the mean again."""
-    return _WIRE.pack_mean_(parts.new_zeros(parts.shape[1], BLOCK, dtype=dtype), parts)
+    mean = torch.empty_like(parts[0])
+    in_chunks(INT4.combine, parts, parts.new_zeros(len(mean), BLOCK, dtype=dtype), mean)
+    return mean
 
 
 def new_correction(own: Tensor, mean: Tensor, like: Tensor) -> Tensor:
@@ -110,7 +111,7 @@ def new_correction(own: Tensor, mean: Tensor, like: Tensor) -> Tensor:
         >>> new_correction(own, mean, torch.empty(0))[:2]
         tensor([7., 0.])
     """
-    vector = like.new_zeros(own.shape[0] * own.shape[1] * BLOCK)
-    _WIRE.add(vector, own.flatten(0, 1).to(like.device), out=vector)
-    _WIRE.add(vector.neg_(), mean.flatten(0, 1).to(like.device), out=vector)
-    return vector
+    blocks = like.new_zeros(own.shape[0] * own.shape[1], BLOCK)
+    in_chunks(INT4.apply, own.flatten(0, 1).to(like.device), blocks, blocks)
+    in_chunks(INT4.apply, mean.flatten(0, 1).to(like.device), blocks.neg_(), blocks)
+    return blocks.flatten()

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Sequence
 from copy import copy
 from itertools import accumulate, groupby
 from operator import is_
@@ -18,6 +19,9 @@ from lightning_sgd.functional.precision import accumulation_dtype
 HEADER = 2
 """Elements at the front of each buffer for the tag of a message."""
 
+BLOCK = 256
+"""Numbers that share a scale when they are quantized."""
+
 
 class FlatBuffers:
     """One contiguous buffer per device and type, in which each tensor has a place.
@@ -28,6 +32,8 @@ class FlatBuffers:
     Args:
         tensors: Real or complex floating-point tensors, of any shapes and strides.
         exact: Use float64 buffers, in which the mean of equal float32 numbers is exact.
+        alignment: Begin each place at a multiple of this, and end each buffer with a whole block. The padding is
+            zero. ``None`` for dense buffers.
 
     Example:
         >>> weight, bias = torch.ones(2, 2), torch.zeros(2)
@@ -40,9 +46,12 @@ class FlatBuffers:
                 [0.5000, 0.5000]])
     """
 
-    def __init__(self, tensors: Sequence[Tensor], *, exact: bool = False) -> None:
+    def __init__(
+        self, tensors: Sequence[Tensor], *, exact: bool = False, alignment: int | None = None
+    ) -> None:
         self.tensors = unique(tensors)
         self.exact = exact
+        self.alignment = alignment
         local = list(map(elements, self.tensors))
         self._keys = list(map(self._key, local))
         self._shapes = [x.shape for x in local]
@@ -52,10 +61,10 @@ class FlatBuffers:
         for key, tensor in zip(self._keys, local, strict=True):
             self._sizes[key].append(tensor.numel())
         self.buffers = [
-            torch.zeros(sum(sizes), device=device, dtype=dtype)
+            torch.zeros(sum(self._lengths(sizes)), device=device, dtype=dtype)
             for (device, dtype), sizes in self._sizes.items()
         ]
-        self.views = self._carve()
+        self._carve()
 
     def clone(self) -> FlatBuffers:
         """Return new buffers with the same contents, for the same tensors."""
@@ -65,18 +74,63 @@ class FlatBuffers:
         """Return the same places in other buffers of the same lengths, and of any dtypes."""
         other = copy(self)
         other.buffers = list(buffers)
-        other.views = other._carve()
+        other._carve()
         return other
+
+    def dense_scratch(self) -> FlatBuffers:
+        """Return dense buffers in the memory of these, which must then be packed anew."""
+        if self.alignment is None:
+            return self
+        dense = copy(self)
+        dense.alignment = None
+        pairs = zip(self.buffers, self._sizes.values(), strict=True)
+        return dense.over([buffer[: sum(sizes)] for buffer, sizes in pairs])
+
+    def to_dense(self) -> FlatBuffers:
+        """Return the contents in dense buffers, which are copies only if there is padding between two places."""
+        dense = self.dense_scratch()
+        pairs = zip(dense.views, self.views, strict=True)
+        if any(x.storage_offset() != y.storage_offset() for x, y in pairs):
+            dense = dense.clone()
+            dense.pack(self.views)
+        return dense
+
+    def copy_(self, other: FlatBuffers) -> None:
+        """Take the contents of buffers for tensors of the same shapes, with any alignment."""
+        if other.alignment != self.alignment:
+            self.pack(other.views)
+            return
+        for buffer, source in zip(self.buffers, other.buffers, strict=True):
+            buffer.copy_(source)
+
+    def load(self, saved: Sequence[Tensor]) -> None:
+        """Take the contents of dense buffers, as checkpoints hold them."""
+        self.copy_(self.dense_scratch().over(saved))
+
+    @property
+    def blocks(self) -> list[Tensor]:
+        """Of aligned buffers, the views of shape (m, 256) after the header."""
+        return [buffer[HEADER:].view(-1, BLOCK) for buffer in self.buffers]
+
+    def equal_part(self, buffer: int, index: int, count: int) -> Tensor:
+        """Return one of some parts of a buffer that hold equally many elements of the tensors, with their padding."""
+        if count == 1:
+            return self.buffers[buffer][HEADER:]
+        _, *sizes = list(self._sizes.values())[buffer]
+        dense = aligned_starts(sizes, None)
+        starts = aligned_starts(sizes, self.alignment)
+        length = -(-dense[-1] // (count * BLOCK)) * BLOCK
+
+        def position(element: int) -> int:
+            place = bisect_right(dense, element) - 1
+            return HEADER + starts[place] + element - dense[place]
+
+        return self.buffers[buffer][position(index * length) : position((index + 1) * length)]
 
     @property
     def num_bytes(self) -> int:
         """Size of all buffers, in bytes."""
         return sum(buffer.nbytes for buffer in self.buffers)
-
-    @property
-    def sizes(self) -> list[list[int]]:
-        """For each buffer, the lengths of the places after its header."""
-        return [sizes[1:] for sizes in self._sizes.values()]
 
     @property
     def members(self) -> list[list[int]]:
@@ -90,6 +144,12 @@ class FlatBuffers:
     def pack(self, source: Sequence[Tensor] | None = None) -> None:
         """Copy the tensors, or others of the same shapes (``source``), into the buffers."""
         copy_elements_(self.views, self.tensors if source is None else source)
+        self.clear_padding()
+
+    def clear_padding(self) -> None:
+        """Set the elements between the places to zero."""
+        if self._padding:
+            torch._foreach_zero_(self._padding)
 
     def unpack(self, into: Sequence[Tensor] | None = None) -> None:
         """Copy the buffers into the tensors, or others of the same shapes (``into``)."""
@@ -99,13 +159,35 @@ class FlatBuffers:
         dtype = torch.float64 if self.exact else accumulation_dtype(tensor.dtype)
         return tensor.device, dtype
 
-    def _carve(self) -> list[Tensor]:
-        parts = {
-            key: iter(buffer.split_with_sizes(sizes)[1:])
-            for (key, sizes), buffer in zip(self._sizes.items(), self.buffers, strict=True)
-        }
+    def _lengths(self, sizes: list[int]) -> list[int]:
+        """Given those of a header and its places, add the length of the padding after each place, if there is any."""
+        if self.alignment is None:
+            return sizes
+        lengths = [each for size in sizes[1:] for each in (size, -size % self.alignment)]
+        lengths[-1] += -sum(lengths) % BLOCK
+        return [HEADER, *lengths]
+
+    def _carve(self) -> None:
+        places = {}
+        self._padding: list[Tensor] = []
+        for (key, sizes), buffer in zip(self._sizes.items(), self.buffers, strict=True):
+            parts = buffer.split_with_sizes(self._lengths(sizes))[1:]
+            if self.alignment is not None:
+                self._padding += [gap for gap in parts[1::2] if len(gap)]
+                parts = parts[::2]
+            places[key] = iter(parts)
         pairs = zip(self._keys, self._shapes, strict=True)
-        return [next(parts[key]).view(shape) for key, shape in pairs]
+        self.views = [next(places[key]).view(shape) for key, shape in pairs]
+
+
+def aligned_starts(sizes: Iterable[int], alignment: int | None) -> list[int]:
+    """Return where consecutive places begin after the header, and last where the next one would.
+
+    Example:
+        >>> aligned_starts([3, 300], None), aligned_starts([3, 300], BLOCK)
+        ([0, 3, 303], [0, 256, 768])
+    """
+    return list(accumulate((size + -size % (alignment or 1) for size in sizes), initial=0))
 
 
 @torch.no_grad()
@@ -152,13 +234,14 @@ def subtract(
 
 
 def runs(
-    tensors: Sequence[Tensor], *places: Sequence[Tensor]
+    tensors: Sequence[Tensor], *places: Sequence[Tensor], alignment: int | None = None
 ) -> Iterator[tuple[torch.dtype, list[Tensor]]]:
     """Join the places of consecutive tensors, so that an operation takes one kernel for all of them.
 
     Args:
         tensors: A run ends where their dtype changes.
         places: Lists of views of :class:`FlatBuffers`, one view per tensor. A run ends at a gap in any list.
+        alignment: That of the buffers. Their padding is no gap, and is part of the run.
 
     Yields:
         The real dtype of the tensors of a run, and one vector per list.
@@ -168,7 +251,7 @@ def runs(
         >>> [(dtype, len(run)) for dtype, (run,) in runs(flat.tensors, flat.views)]
         [(torch.float32, 7), (torch.float16, 1)]
     """
-    starts = list(accumulate((view.numel() for view in places[0]), initial=0))
+    starts = aligned_starts((view.numel() for view in places[0]), alignment)
 
     def key(i: int) -> tuple[torch.dtype, list[tuple[int, int]]]:
         views = (each[i] for each in places)
@@ -178,8 +261,10 @@ def runs(
         return tensors[i].dtype.to_real(), shifts
 
     for (dtype, _), group in groupby(range(len(tensors)), key):
-        first, *others = group
-        length = starts[first + len(others) + 1] - starts[first]
+        indices = list(group)
+        first = indices[0]
+        last = indices[-1]
+        length = starts[last] + places[0][last].numel() - starts[first]
         yield dtype, [each[first].as_strided([length], [1]) for each in places]
 
 

@@ -8,9 +8,6 @@ from __future__ import annotations
 
 import torch
 from torch import Tensor
-from torch.nn.functional import pad
-
-from lightning_sgd.functional.distributed.block_layout import BLOCK
 
 
 def mark_(packed: Tensor, is_marked: Tensor) -> Tensor:
@@ -26,16 +23,11 @@ def marks(packed: Tensor) -> Tensor:
     return packed[..., -1] >= 128
 
 
-def mark_unmoved_(packed: Tensor, start: int, now: Tensor, origin: Tensor) -> None:
-    """Mark the blocks of a tensor, which begins at ``start`` in the packed elements, or before them if negative."""
-    is_moved = torch.logical_and(origin == 0, now).flatten()[max(-start, 0) :]
-    is_moved = pad(is_moved, (0, -len(is_moved) % BLOCK)).view(-1, BLOCK).any(dim=1)
-    blocks = packed[max(start, 0) // BLOCK :][: len(is_moved)]
-    mark_(blocks, ~is_moved[: len(blocks)])
+def mark_unmoved_(packed: Tensor, weights: Tensor, origin: Tensor) -> None:
+    """Mark the packed blocks in which the weights have all zeros of the origin; both have shape (m, 256)."""
+    mark_(packed, ~torch.logical_and(origin == 0, weights).any(dim=1))
 
 
-def kept_zeros(packed: Tensor, start: int, origin: Tensor) -> Tensor:
-    """Return which elements of a tensor stay zero, given the mean of all blocks."""
-    is_marked = marks(packed[start // BLOCK :][: -(-origin.numel() // BLOCK)])
-    by_element = is_marked[:, None].expand(-1, BLOCK).flatten()[: origin.numel()]
-    return (origin == 0).logical_and_(by_element.view_as(origin))
+def kept_zeros(mean: Tensor, origin: Tensor) -> Tensor:
+    """Return which elements of some blocks stay zero, given their packed mean."""
+    return (origin == 0).logical_and_(marks(mean)[:, None])

@@ -129,6 +129,13 @@ def fragment_of(tensor: Tensor, fragment: int, num_fragments: int) -> Tensor:
     return rows[span.start : span.stop]
 
 
+def fragments_of(tensors: Sequence[Tensor], fragment: int, num_fragments: int) -> list[Tensor]:
+    """Return new views of a fragment, since user code may give a parameter other memory; whole ones as they are."""
+    if num_fragments == 1:
+        return list(tensors)
+    return [fragment_of(tensor, fragment, num_fragments) for tensor in tensors]
+
+
 def _fragment_rows(num_rows: int, fragment: int, num_fragments: int) -> range:
     size, rest = divmod(num_rows, num_fragments)  # as `tensor_split` cuts
     start = fragment * size + min(fragment, rest)
@@ -175,6 +182,7 @@ class OuterOptimizer:
     Args:
         make: Builds the optimizer from the weights; ``None`` for an average, which needs none.
         num_fragments: Number of fragments that are moved one by one.
+        alignment: That of the :class:`FlatBuffers`.
 
     Attributes:
         weights: By parameter, one tensor per fragment.
@@ -188,8 +196,11 @@ class OuterOptimizer:
         [tensor([3.])]
     """
 
-    def __init__(self, make: MakeOptimizer | None, num_fragments: int = 1) -> None:
+    def __init__(
+        self, make: MakeOptimizer | None, num_fragments: int = 1, *, alignment: int | None = None
+    ) -> None:
         self.make = make
+        self.alignment = alignment
         self.num_fragments = num_fragments
         self.optimizer: Optimizer | None = None
         self.weights: dict[Tensor, list[Tensor]] = {}
@@ -226,7 +237,7 @@ class OuterOptimizer:
             sources = [
                 old[x][k] if x in old else fragment_of(x, k, self.num_fragments) for x in tensors
             ]
-            flat = FlatBuffers(sources)
+            flat = FlatBuffers(sources, alignment=self.alignment)
             self.flats[k] = flat
             flat.pack()
             flat.tensors = flat.views  # or it would keep the memory of the sources alive
@@ -240,7 +251,7 @@ class OuterOptimizer:
     ) -> list[Tensor]:
         """Move a fragment, and return its new weights, one per parameter."""
         weights = self.fragment(tensors, fragment)
-        self.move(tensors, _flat_copies(means, weights), fragment, is_finite=False)
+        self.move(tensors, self._flat_copies(means, weights), fragment, is_finite=False)
         return weights
 
     @torch.no_grad()
@@ -258,8 +269,8 @@ class OuterOptimizer:
         optimizer = self.optimizer
         weights = [self.weights[tensor][fragment] for tensor in tensors]
         if optimizer is not None and not type(optimizer).__module__.startswith("torch.optim."):
-            means = _flat_copies(means, weights)  # it may keep a gradient without cloning it
-        for dtype, run in runs(tensors, weights, means):
+            means = self._flat_copies(means, weights)  # it may keep a gradient without cloning it
+        for dtype, run in runs(tensors, weights, means, alignment=self.alignment):
             for begin, end in chunks(*run):
                 # Parameters of 16 bits began at rounded weights; what rounding did to them is no displacement.
                 if optimizer is not None:
@@ -274,6 +285,17 @@ class OuterOptimizer:
             # Optimizers skip weights without a gradient, which are those of the other fragments.
             optimizer.step()
             optimizer.zero_grad()
+
+    def _flat_copies(self, values: Sequence[Tensor], like: Sequence[Tensor]) -> list[Tensor]:
+        flat = FlatBuffers(like, alignment=self.alignment)
+        flat.pack(values)
+        return flat.views
+
+    def places(self, fragment: int) -> list[dict[Tensor, int]]:
+        """Return for each buffer of a fragment its parameters, in order, with their numbers of elements in it."""
+        params = list(self.weights)
+        flat = self.flats[fragment]
+        return [{params[i]: flat.views[i].numel() for i in each} for each in flat.members]
 
     def fragment(self, tensors: Sequence[Tensor], fragment: int) -> list[Tensor]:
         """Return views of the weights of a fragment, one per included parameter."""
@@ -363,12 +385,6 @@ class OuterOptimizer:
         # An average is a step of SGD.
         name = "SGD" if self.optimizer is None else type(self.optimizer).__name__
         return f"{name} of {self.num_fragments}"
-
-
-def _flat_copies(values: Sequence[Tensor], like: Sequence[Tensor]) -> list[Tensor]:
-    flat = FlatBuffers(like)
-    flat.pack(values)
-    return flat.views
 
 
 def _first_element(tensor: Tensor) -> int:

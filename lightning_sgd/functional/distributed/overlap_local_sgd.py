@@ -37,7 +37,7 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._tensors.devices import chunks
-from lightning_sgd.functional.distributed.flat_buffers import elements, runs, subtract
+from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, elements, runs, subtract
 
 
 @torch.no_grad()
@@ -95,7 +95,7 @@ def move_anchor_(
 
 @torch.no_grad()
 def shift_(
-    models: Sequence[Tensor], begun: Sequence[Tensor], weights: Sequence[Tensor], *, is_finite: bool
+    models: Sequence[Tensor], begun: FlatBuffers, weights: Sequence[Tensor], *, is_finite: bool
 ) -> None:
     """Move models to new shared weights and keep the steps that they have made meanwhile: x' ← z + (x' − x).
 
@@ -103,15 +103,15 @@ def shift_(
 
     Args:
         models: Parameters, or parts of them [x'].
-        begun: The models when their exchange began, as views of flat buffers [x].
-        weights: The new shared weights, likewise [z].
+        begun: The models when their exchange began [x].
+        weights: The new shared weights, as views of flat buffers [z].
         is_finite: Whether the weights are known to have no infinite entry.
     """
-    for _, run in runs(models, begun, weights):
+    for _, run in runs(models, begun.views, weights, alignment=begun.alignment):
         for old, new in chunks(*run):
             subtract(new, old, old, is_finite=is_finite)
     if models:
-        torch._foreach_add_(list(map(elements, models)), list(begun))
+        torch._foreach_add_(list(map(elements, models)), begun.views)
 
 
 def effective_step(pullback: float, momentum: float) -> float:

@@ -18,7 +18,7 @@ corrections together are unstable. Their rounds therefore encode :math:`u = d + 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Mapping
 from functools import cache, reduce
 from typing import Any, Literal, TypeAlias
 
@@ -26,8 +26,8 @@ import torch
 from torch import Tensor
 
 from lightning_sgd._tensors import devices
-from lightning_sgd._tensors.devices import block_size, chunks, upload
-from lightning_sgd.functional.distributed.block_layout import BLOCK, BlockLayout, Pieces
+from lightning_sgd._tensors.devices import chunks, upload
+from lightning_sgd.functional.distributed.flat_buffers import BLOCK, subtract
 from lightning_sgd.functional.precision import accumulation_dtype
 
 _DELAY = 8
@@ -44,12 +44,14 @@ _GROUP = 64
 
 
 class WireFormat(ABC):
-    """How blocks of shape (m, 256) are stored in bytes of shape (m, ``block_bytes``).
+    """How blocks of shape (m, 256) are averaged as bytes of shape (m, ``block_bytes``).
 
-    A subclass implements the abstract methods on one chunk, and has an entry in ``FORMATS``.
+    :meth:`encode`, :meth:`combine` and :meth:`apply` are functions of their tensors alone. They treat each block by
+    itself, so :func:`in_chunks` can split them, and ``torch.compile`` traces each as one graph. A subclass has an entry
+    in ``FORMATS``.
 
     Attributes:
-        is_rotated: Whether :meth:`send_` rotates a displacement, and :meth:`add` rotates it back.
+        is_rotated: Whether the messages and the errors are those of a rotated displacement.
         alignment: Each tensor begins at a multiple of this, so that it shares no scale with another.
     """
 
@@ -58,87 +60,93 @@ class WireFormat(ABC):
     alignment = BLOCK
 
     @abstractmethod
-    def encode_(self, blocks: Tensor, out: Tensor) -> None:
+    def encode(
+        self, weights: Tensor, origin: Tensor, errors: Tensor, out: Tensor, *, is_finite: bool
+    ) -> None:
+        """Write the bytes of a displacement, and update the errors. Blocks beyond the weights have not moved."""
+
+    @abstractmethod
+    def combine(self, rows: Tensor, errors: Tensor, out: Tensor) -> None:
+        """Write the bytes of the mean of n messages, of shape (n, m, ``block_bytes``), and update the errors."""
+
+    @abstractmethod
+    def apply(self, message: Tensor, origin: Tensor, out: Tensor) -> None:
+        """Write the origin plus the displacement, bitwise identical on any hardware; ``out`` may be the origin."""
+
+    @abstractmethod
+    def probe(self, message: Tensor) -> Tensor:
+        """Return a scalar that is finite only if all stored numbers are, without decoding them."""
+
+
+def in_chunks(function: Callable[..., None], *tensors: Tensor, **settings: Any) -> None:
+    """Call a function of blocks on some at a time, so that its temporaries stay small; its output comes last."""
+    out = tensors[-1]
+    # On a device, each chunk costs up to 25 launches, and each of its elements up to 9 bytes.
+    size = max(1, (devices.CPU_CHUNK if out.is_cpu else 3 * devices.CHUNK) // BLOCK)
+    for first in range(0, len(out), size):
+        function(*(x[..., first : min(first + size, len(out)), :] for x in tensors), **settings)
+
+
+def _displacement(weights: Tensor, origin: Tensor, like: Tensor, *, is_finite: bool) -> Tensor:
+    """Return the difference, followed by blocks of zeros up to the length of another tensor."""
+    moved = torch.empty_like(like)
+    subtract(weights, origin, moved[: len(weights)], is_finite=is_finite)
+    if len(weights) < len(moved):
+        moved[len(weights) :].zero_()
+    return moved
+
+
+class _Nearest(WireFormat):
+    """Rounds each number to the nearest level, and feeds back the whole error."""
+
+    @abstractmethod
+    def round_(self, blocks: Tensor, out: Tensor) -> None:
         """Write the bytes of blocks, and leave the rounding error in the blocks."""
 
     @abstractmethod
-    def decode(self, packed: Tensor) -> Tensor:
-        """Return the stored numbers, in at most 32 bits and bitwise identical on any hardware."""
+    def decode(self, message: Tensor) -> Tensor:
+        """Return the stored numbers, in at most 32 bits."""
 
-    @abstractmethod
-    def probe(self, packed: Tensor) -> Tensor:
-        """Return a scalar that is finite only if all stored numbers are, without decoding them."""
-
-    def accumulate_(self, total: Tensor, packed: Tensor, factor: float) -> None:
-        """Add a multiple of the stored numbers to blocks."""
-        total.add_(self.decode(packed), alpha=factor)
-
-    def pack_(self, residual: Tensor) -> Tensor:
-        """Encode any number of blocks, and return their bytes."""
-        packed = residual.new_empty(len(residual), self.block_bytes, dtype=torch.uint8)
-        for blocks, out in chunks(residual, packed):
-            self.encode_(blocks, out)
-        return packed
-
-    def pack_mean_(self, residual: Tensor, rows: Tensor) -> Tensor:
-        """Return the packed mean of packed rows, of shape (n, m, ``block_bytes``), with error feedback."""
-        packed = torch.empty_like(rows[0])
-        for _, errors, out, *parts in _numbered_chunks(residual, packed, *rows):
-            self._send_mean_(errors, parts, out)
-        return packed
-
-    def _send_mean_(self, errors: Tensor, parts: list[Tensor], out: Tensor) -> None:
-        for part in parts:
-            self.accumulate_(errors, part, 1 / len(parts))
-        self.encode_(errors, out)
-
-    def send_(self, errors: Tensor, moved: Tensor, out: Tensor) -> None:
-        """Write the bytes of a chunk of a displacement, with error feedback."""
-        self.encode_(errors.add_(moved), out)
-
-    def add(
-        self, values: Tensor, packed: Tensor, out: Tensor, layout: BlockLayout | None = None
+    def encode(
+        self, weights: Tensor, origin: Tensor, errors: Tensor, out: Tensor, *, is_finite: bool
     ) -> None:
-        """Write the sum of a vector, by default of one tensor, and the stored displacement to ``out``."""
-        layout = layout or BlockLayout([len(values)], 1)
-        for first, part in _numbered_chunks(packed):
-            self._add(values, part, out, layout.pieces(first, len(part)))
+        errors.add_(_displacement(weights, origin, errors, is_finite=is_finite))
+        self.round_(errors, out)
 
-    def _add(self, values: Tensor, packed: Tensor, out: Tensor, pieces: Pieces) -> None:
-        # Not by `accumulate_`, whose fused multiply-add may round differently on other hardware.
-        moved = self.decode(packed).flatten()
-        for here, there in pieces:
-            torch.add(values[there], moved[here], out=out[there])
+    def combine(self, rows: Tensor, errors: Tensor, out: Tensor) -> None:
+        for row in rows:
+            self._accumulate_(errors, row, 1 / len(rows))
+        self.round_(errors, out)
 
+    def apply(self, message: Tensor, origin: Tensor, out: Tensor) -> None:
+        # Not by `_accumulate_`, whose fused multiply-add may round differently on other hardware.
+        torch.add(origin, self.decode(message), out=out)
 
-def _numbered_chunks(*tensors: Tensor) -> Iterator[tuple[Any, ...]]:
-    """Yield the first index and the rows of some blocks at a time; twice a usual chunk, as it takes many kernels."""
-    size = block_size(tensors[0], BLOCK // 2, max(1, devices.CPU_CHUNK // BLOCK))
-    for first in range(0, len(tensors[0]), size):
-        yield first, *(x[first : first + size] for x in tensors)
+    def _accumulate_(self, total: Tensor, message: Tensor, factor: float) -> None:
+        total.add_(self.decode(message), alpha=factor)
 
 
-class _BFloat16(WireFormat):
+class _BFloat16(_Nearest):
     block_bytes = 2 * BLOCK
     alignment = 1
 
-    def encode_(self, blocks: Tensor, out: Tensor) -> None:
+    def round_(self, blocks: Tensor, out: Tensor) -> None:
         blocks.sub_(self.decode(out).copy_(blocks))
 
-    def decode(self, packed: Tensor) -> Tensor:
-        return packed.view(torch.bfloat16)
+    def decode(self, message: Tensor) -> Tensor:
+        return message.view(torch.bfloat16)
 
-    def probe(self, packed: Tensor) -> Tensor:
-        return self.decode(packed).sum()
+    def probe(self, message: Tensor) -> Tensor:
+        return self.decode(message).sum()
 
 
-class _Int8(WireFormat):
+class _Int8(_Nearest):
     """Levels plus ``most``, followed by the scale."""
 
     block_bytes = BLOCK + 4
     most = 127
 
-    def encode_(self, blocks: Tensor, out: Tensor) -> None:
+    def round_(self, blocks: Tensor, out: Tensor) -> None:
         if blocks.is_cpu:  # where the norm takes 12 times as long
             largest = blocks.abs().amax(dim=1, keepdim=True)
         else:
@@ -146,23 +154,27 @@ class _Int8(WireFormat):
         scales = largest.to(accumulation_dtype(blocks.dtype)).div_(self.most).float()
         levels = (blocks / scales.clamp_(min=_SMALLEST_SCALE)).round_().to(torch.int8)
         _add_product_(blocks, levels, scales, -1)
-        self._store(levels.view(torch.uint8), out[:, :-4])
-        out[:, -4:].copy_(scales.view(torch.uint8))
+        out[:, :-4] = self._codes(levels.view(torch.uint8))
+        out[:, -4:] = scales.view(torch.uint8)
 
-    def decode(self, packed: Tensor) -> Tensor:
-        return self._levels(packed[..., :-4]) * _scales(packed)
+    def decode(self, message: Tensor) -> Tensor:
+        return self._levels(message[:, :-4]) * self._scales(message)
 
-    def probe(self, packed: Tensor) -> Tensor:
-        return _scales(packed).sum()
+    def probe(self, message: Tensor) -> Tensor:
+        return self._scales(message).sum()
 
-    def accumulate_(self, total: Tensor, packed: Tensor, factor: float) -> None:
-        _add_product_(total, self._levels(packed[..., :-4]), _scales(packed), factor)
+    def _accumulate_(self, total: Tensor, message: Tensor, factor: float) -> None:
+        _add_product_(total, self._levels(message[:, :-4]), self._scales(message), factor)
 
-    def _store(self, levels: Tensor, codes: Tensor) -> None:
-        torch.add(levels, self.most, out=codes)  # modulo 256, as all arithmetic on these bytes
+    def _codes(self, levels: Tensor) -> Tensor:
+        return levels.add_(self.most)  # modulo 256, as all arithmetic on these bytes
 
     def _levels(self, codes: Tensor) -> Tensor:
         return (codes - self.most).view(torch.int8)
+
+    def _scales(self, message: Tensor) -> Tensor:
+        # A clone is aligned for float32.
+        return message[:, -4:].clone(memory_format=torch.contiguous_format).view(torch.float32)
 
 
 class _Int4(_Int8):
@@ -171,16 +183,12 @@ class _Int4(_Int8):
     block_bytes = BLOCK // 2 + 4
     most = 7
 
-    def _store(self, levels: Tensor, codes: Tensor) -> None:
-        high, low = levels.chunk(2, dim=-1)
-        torch.add(low, high, alpha=16, out=codes).add_(17 * self.most)
+    def _codes(self, levels: Tensor) -> Tensor:
+        high, low = levels.chunk(2, dim=1)
+        return torch.add(low, high, alpha=16).add_(17 * self.most)
 
     def _levels(self, codes: Tensor) -> Tensor:
-        levels = codes.new_empty(*codes.shape[:-1], BLOCK)
-        high, low = levels.chunk(2, dim=-1)
-        torch.bitwise_right_shift(codes, 4, out=high)
-        torch.bitwise_and(codes, 15, out=low)
-        return levels.sub_(self.most).view(torch.int8)
+        return torch.cat([codes >> 4, codes & 15], dim=1).sub_(self.most).view(torch.int8)
 
 
 class _FewBits(WireFormat):
@@ -196,87 +204,76 @@ class _FewBits(WireFormat):
         self.most = 2**bits - 1
         self.block_bytes = BLOCK * bits // 8 + 2
 
-    def encode_(self, blocks: Tensor, out: Tensor) -> None:
-        levels, _ = self._round(blocks, out)
-        blocks.addcmul_(levels, self._scales(out), value=-1)
+    def encode(
+        self, weights: Tensor, origin: Tensor, errors: Tensor, out: Tensor, *, is_finite: bool
+    ) -> None:
+        moved = _displacement(weights, origin, errors, is_finite=is_finite).view(-1, _GROUP)
+        rotation = _rotation(errors.dtype, errors.device)
+        fed = torch.empty_like(moved)
+        torch.addmm(errors.view(-1, _GROUP), moved, rotation, alpha=_DELAY, out=fed)
+        del moved  # its memory serves the rounding
+        self._send_(fed.view_as(errors), errors, out)
 
-    def send_(self, errors: Tensor, moved: Tensor, out: Tensor) -> None:
-        old, new, fed = (x.view(-1, _GROUP) for x in (errors, moved, torch.empty_like(errors)))
-        torch.addmm(old, new, _rotation(new.dtype, new.device), alpha=_DELAY, out=fed)
-        self._send_fed_(errors, fed.view_as(errors), out)
-
-    def _send_mean_(self, errors: Tensor, parts: list[Tensor], out: Tensor) -> None:
+    def combine(self, rows: Tensor, errors: Tensor, out: Tensor) -> None:
         fed = torch.empty_like(errors)
-        factor = _DELAY / len(parts)
-        for i, part in enumerate(parts):
-            total = fed if i else errors
-            torch.addcmul(total, self._levels(part), self._scales(part), value=factor, out=fed)
-        self._send_fed_(errors, fed, out)
+        factor = _DELAY / len(rows)
+        for index, row in enumerate(rows):
+            total = fed if index else errors
+            torch.addcmul(total, self._levels(row), self._scales(row), value=factor, out=fed)
+        self._send_(fed, errors, out)
 
-    def _send_fed_(self, errors: Tensor, fed: Tensor, out: Tensor) -> None:
+    def apply(self, message: Tensor, origin: Tensor, out: Tensor) -> None:
+        dtype = torch.float32 if message.is_cpu else torch.float16  # exact too, but slow on a CPU
+        torch.addcmul(origin, rotate(self._levels(message, dtype)), self._scales(message), out=out)
+
+    def probe(self, message: Tensor) -> Tensor:
+        return self._scales(message).sum()
+
+    def _send_(self, fed: Tensor, errors: Tensor, out: Tensor) -> None:
         """Encode u, given 8u = E + 8d, which takes one pass less."""
         levels, norms = self._round(fed, out)
         errors.lerp_(fed, 1 / _DELAY)
         along = fed.mul_(levels).sum(dim=1, keepdim=True).mul_(_DELAY).clamp_(min=_SMALLEST_SCALE)
-        errors.addcmul_(levels, torch.div(norms.square_(), along, out=self._scales(out)), value=-1)
+        scales = torch.div(norms.square_(), along, out=_new_scales(norms))
+        errors.addcmul_(levels, scales, value=-1)
+        out[:, -2:] = scales.view(torch.uint8)
 
     def _round(self, blocks: Tensor, out: Tensor) -> tuple[Tensor, Tensor]:
-        """Write the bytes, scaled by the root mean square, and return the levels and the norms of the blocks."""
+        """Write the codes of the nearest levels, and return these levels and the norms of the blocks."""
         norms = torch.linalg.vector_norm(blocks, dim=1, keepdim=True)
-        scales = self._scales(out)
         torch.threshold_(norms, _SMALLEST_RMS * BLOCK**0.5, 0)
-        torch.div(norms, self.bits * BLOCK**0.5, out=scales)
         if self.bits == 1:
             codes = (blocks >= 0).view(torch.uint8)
         else:  # no number exceeds 16 times the root mean square
+            units = torch.div(norms, 2 * BLOCK**0.5, out=_new_scales(norms))
             middle = _constant((2,), blocks.dtype, blocks.device)
-            codes = middle.addcdiv(blocks, scales, value=0.5).to(torch.int8).clamp_(0, 3)
+            codes = middle.addcdiv(blocks, units, value=0.5).to(torch.int8).clamp_(0, 3)
             codes = codes.view(torch.uint8)
         # A CPU would convert integers in every use.
         levels = self._to_levels(codes, blocks.dtype if blocks.is_cpu else torch.int8)
         for shift in (4, 2, 1)[: 4 - self.bits]:
             low, high = codes.chunk(2, dim=1)
-            codes = torch.add(
-                low, high, alpha=2**shift, out=out[:, :-2] if shift == self.bits else low
-            )
+            codes = torch.add(low, high, alpha=2**shift)
+        out[:, :-2] = codes
         return levels, norms
 
-    def decode(self, packed: Tensor) -> Tensor:
-        return self._levels(packed) * self._scales(packed).float()
+    def _levels(self, message: Tensor, dtype: torch.dtype = torch.int8) -> Tensor:
+        shifts = _constant(tuple(range(0, 8, self.bits)), torch.uint8, message.device)
+        codes = (message[:, None, :-2] >> shifts[:, None]).bitwise_and_(self.most)
+        return self._to_levels(codes.flatten(1), dtype)
 
-    def probe(self, packed: Tensor) -> Tensor:
-        return self._scales(packed).sum()
-
-    def accumulate_(self, total: Tensor, packed: Tensor, factor: float) -> None:
-        total.addcmul_(self._levels(packed), self._scales(packed), value=factor)
-
-    def _add(self, values: Tensor, packed: Tensor, out: Tensor, pieces: Pieces) -> None:
-        dtype = torch.float32 if packed.is_cpu else torch.float16  # exact too, but slow on a CPU
-        levels = rotate(self._levels(packed, dtype))
-        scales = self._scales(packed)
-        for here, there in pieces:
-            first = here.start // BLOCK
-            last, rest = divmod(here.stop, BLOCK)
-            tail = there.stop - rest
-            if first < last:
-                old, new = (x[there.start : tail].view(-1, BLOCK) for x in (values, out))
-                torch.addcmul(old, levels[first:last], scales[first:last], out=new)
-            if rest:
-                old, new = (x[tail : there.stop] for x in (values, out))
-                torch.addcmul(old, levels[last, :rest], scales[last], out=new)
-
-    def _levels(self, packed: Tensor, dtype: torch.dtype = torch.int8) -> Tensor:
-        shifts = _constant(tuple(range(0, 8, self.bits)), torch.uint8, packed.device)
-        codes = (packed[..., None, :-2] >> shifts[:, None]).bitwise_and_(self.most)
-        return self._to_levels(codes.flatten(-2), dtype)
-
-    def _to_levels(self, codes: Tensor, dtype: torch.dtype = torch.int8) -> Tensor:
+    def _to_levels(self, codes: Tensor, dtype: torch.dtype) -> Tensor:
         lowest = _constant((-self.most,), torch.int8, codes.device)
         out = torch.empty_like(codes, dtype=dtype)
         return torch.add(lowest, codes.view(torch.int8), alpha=2, out=out)
 
-    def _scales(self, packed: Tensor) -> Tensor:
-        return packed[..., -2:].view(torch.bfloat16)
+    def _scales(self, message: Tensor) -> Tensor:
+        return message[:, -2:].view(torch.bfloat16)
+
+
+def _new_scales(like: Tensor) -> Tensor:
+    """Allocate the output of a division, which then rounds without a further kernel."""
+    return torch.empty_like(like, dtype=torch.bfloat16)
 
 
 def rotate(blocks: Tensor) -> Tensor:
@@ -287,20 +284,21 @@ def rotate(blocks: Tensor) -> Tensor:
     return torch.mm(groups, rotation, out=torch.empty_like(groups)).view_as(blocks)
 
 
-@cache
+def _cached(make: Callable[..., Tensor]) -> Callable[..., Tensor]:
+    """Keep the results of eager calls. A graph makes its own constants, and Dynamo would warn of the cache."""
+    kept = cache(make)
+    return lambda *args: make(*args) if torch.compiler.is_compiling() else kept(*args)
+
+
+@_cached
 def _rotation(dtype: torch.dtype, device: torch.device) -> Tensor:
     # A regular Hadamard matrix keeps a constant vector, of which Sylvester's would make an outlier.
     return upload(reduce(torch.kron, [0.5 - torch.eye(4, dtype=dtype, device="cpu")] * 3), device)
 
 
-@cache
+@_cached
 def _constant(values: tuple[int, ...], dtype: torch.dtype, device: torch.device) -> Tensor:
     return upload(torch.tensor(values, dtype=dtype, device="cpu"), device)
-
-
-def _scales(packed: Tensor) -> Tensor:
-    # A clone is aligned for float32.
-    return packed[..., -4:].clone(memory_format=torch.contiguous_format).view(torch.float32)
 
 
 def _add_product_(total: Tensor, levels: Tensor, scales: Tensor, factor: float) -> None:
@@ -310,12 +308,14 @@ def _add_product_(total: Tensor, levels: Tensor, scales: Tensor, factor: float) 
         total.add_(levels * scales, alpha=factor)
 
 
+INT4 = _Int4()
+
 Compression: TypeAlias = Literal["bf16", "int8", "int4", "int2", "int1"]
 
 FORMATS: Mapping[str, WireFormat] = {
     "bf16": _BFloat16(),
     "int8": _Int8(),
-    "int4": _Int4(),
+    "int4": INT4,
     "int2": _FewBits(2),
     "int1": _FewBits(1),
 }
@@ -333,70 +333,3 @@ def is_far(now: Tensor, origin: Tensor, *, is_finite: bool) -> Tensor:
         norms = [x.nan_to_num(0.0, 0.0, 0.0).norm() for pair in chunks(now, origin) for x in pair]
         now, origin = torch.stack(norms).view(-1, 2).unbind(1)
     return torch.gt(torch.linalg.vector_norm(origin), 4 * torch.linalg.vector_norm(now))
-
-
-class ErrorFeedback:
-    """One rank's side of an all-reduce of quantized displacements, with error feedback in both directions.
-
-    Each rank packs its displacement in n rows. Rank i averages the i-th rows of all ranks in float32 or better, and
-    packs the result. Every rank decodes the same bytes, so all agree bitwise.
-
-    Attributes:
-        residuals: Rounding errors by direction and index of the vector, such as ``sent 0``.
-        alignment: That of the residuals, which differs from the format's if they come from another or from 0.5.0.
-    """
-
-    def __init__(self, wire: WireFormat) -> None:
-        self.wire = wire
-        self.alignment = wire.alignment
-        self.residuals: dict[str, Tensor] = {}
-
-    def pack(
-        self,
-        index: int,
-        now: Tensor,
-        origin: Tensor,
-        layout: BlockLayout,
-        n: int,
-        *,
-        is_finite: bool,
-        flag: Tensor | None = None,
-    ) -> Tensor:
-        """Return the displacement of a vector as bytes of shape (n, m, …).
-
-        They hold a NaN if ``flag`` is true, which tells all ranks without a message.
-        """
-        per_rank = -(-layout.num_blocks // n)
-        residual = self._residual(f"sent {index}", n * per_rank, now, now.dtype)
-        if flag is not None:
-            residual[:1].masked_fill_(flag, torch.nan)
-        packed = residual.new_empty(len(residual), self.wire.block_bytes, dtype=torch.uint8)
-        for first, errors, out in _numbered_chunks(residual, packed):
-            moved = layout.displacement(now, origin, first, len(errors), is_finite=is_finite)
-            self.wire.send_(errors, moved, out)
-        return packed.view(n, per_rank, self.wire.block_bytes)
-
-    def combine(self, index: int, dtype: torch.dtype, rows: Tensor) -> Tensor:
-        """Return the packed mean of the rows that this rank has received."""
-        residual = self._residual(f"returned {index}", rows.shape[1], rows, dtype)
-        return self.wire.pack_mean_(residual, rows)
-
-    def release_row(self, rank: int, factor: float = 1.0) -> None:
-        """Move the errors of the row that this rank has combined into its own, and multiply those by a factor."""
-        for key in [key for key in self.residuals if key.startswith("sent")]:
-            sent = self.residuals[key]
-            returned = self.residuals.pop("returned" + key[4:], None)
-            if returned is not None and rank * len(returned) < len(sent):
-                rows = sent.view(-1, *returned.shape)
-                rows[rank].add_(returned.to(sent), alpha=len(rows))  # which the mean divides again
-            sent.mul_(factor)
-
-    def _residual(self, key: str, num_blocks: int, like: Tensor, dtype: torch.dtype) -> Tensor:
-        residual = self.residuals.get(key)
-        if residual is not None and key.replace("sent", "returned") not in self.residuals:
-            # After `release_row`, the number of rows may have changed, and with it the padding.
-            residual = torch.constant_pad_nd(residual, [0, 0, 0, num_blocks - len(residual)])
-        elif residual is None or len(residual) != num_blocks:
-            residual = like.new_zeros(num_blocks, BLOCK, dtype=dtype)
-        self.residuals[key] = residual.to(like.device, dtype)  # checkpoints are loaded onto the CPU
-        return self.residuals[key]

@@ -22,7 +22,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
-from lightning_sgd.functional.distributed.block_layout import BLOCK
+from lightning_sgd.functional.distributed.flat_buffers import BLOCK
 from lightning_sgd.functional.distributed.quantization import FORMATS
 from lightning_sgd.functional.distributed.topologies import num_hops
 from lightning_sgd.functional.distributed.traffic import all_reduce_traffic, send_traffic

@@ -4,34 +4,24 @@ import numpy as np
 import pytest
 import torch
 from support import few_bits
-from support.few_bits import pack_blocks, unpack_blocks
+from support.few_bits import average_, pack_blocks, unpack_blocks
 from support.markers import in_full_matrix
 
 from lightning_sgd._tensors import devices
-from lightning_sgd.functional.distributed.block_layout import BlockLayout
-from lightning_sgd.functional.distributed.quantization import (
-    FORMATS,
-    ErrorFeedback,
-)
+from lightning_sgd.functional.distributed.error_feedback import ErrorFeedback
+from lightning_sgd.functional.distributed.quantization import FORMATS
 
 each_format = pytest.mark.parametrize("kind", ["int2", "int1"])
 
 
 def test_the_bytes_of_a_block():
     block = torch.tensor([-7.0, 1.0, 7.0, -1.0]).repeat_interleave(64)[None]
-    # The root mean square is 5, which is 0x40A0 in bfloat16. Half of it is 0x4020.
-    assert pack_blocks(block, "int2").tolist() == [[0b01_11_10_00] * 64 + [0x20, 0x40]]
-    assert pack_blocks(block, "int1").tolist() == [[0b00_11_11_00] * 32 + [0xA0, 0x40]]
+    # The rotation keeps 64 equal numbers. The levels are -3, 1, 3, -1 and -1, 1, 1, -1, so the unbiased scales are
+    # 100 / 44 and 100 / 16, or 0x4011 and 0x40C8 in bfloat16.
+    assert pack_blocks(block, "int2").tolist() == [[0b01_11_10_00] * 64 + [0x11, 0x40]]
+    assert pack_blocks(block, "int1").tolist() == [[0b00_11_11_00] * 32 + [0xC8, 0x40]]
     decoded = unpack_blocks(pack_blocks(block, "int2"), "int2")
-    assert decoded[0, ::64].tolist() == [-7.5, 2.5, 7.5, -2.5]
-
-
-def average(ranks, moves, origin, sizes=None):
-    layout = BlockLayout(sizes or [len(origin)], 256)
-    pairs, size = zip(ranks, origin + moves, strict=True), (layout, len(ranks))
-    sent = torch.stack([x.pack(0, now, origin, *size, is_finite=True) for x, now in pairs])
-    means = [x.combine(0, origin.dtype, sent[:, i]) for i, x in enumerate(ranks)]
-    ranks[0].wire.add(origin, torch.cat(means), origin, layout)
+    assert decoded[0, ::64].tolist() == [2.265625 * level for level in (-3, 1, 3, -1)]
 
 
 @each_format
@@ -45,7 +35,7 @@ def test_rounds_of_any_length_are_those_of_numpy(kind, sizes, monkeypatch):
     )
     origin, expected = torch.zeros(length, dtype=torch.float64), np.zeros(length)
     for moves in np.random.default_rng(0).normal(size=(10, 4, length)) * np.logspace(-6, 6, length):
-        average(ranks, torch.from_numpy(moves), origin, sizes)
+        average_(origin, torch.from_numpy(moves), ranks, sizes)
         expected += exchange(moves)
         np.testing.assert_array_equal(origin, expected)
 
@@ -53,14 +43,16 @@ def test_rounds_of_any_length_are_those_of_numpy(kind, sizes, monkeypatch):
 @each_format
 def test_decoding_is_exact_under_autocast_and_with_fast_matrix_products(kind):
     values = torch.randn(40, 256, generator=torch.Generator().manual_seed(0))
-    packed, out = pack_blocks(values, kind), torch.zeros(values.numel())
+    packed = pack_blocks(values.double(), kind)
     torch.set_float32_matmul_precision("medium")
     try:
         with torch.autocast("cpu"):
-            FORMATS[kind].add(out, packed, out=out)
+            out = unpack_blocks(packed, kind).flatten()
     finally:
         torch.set_float32_matmul_precision("highest")
-    expected = few_bits.rotated(few_bits.rounded(values.double().numpy(), kind))
+    expected = few_bits.rotated(
+        few_bits.unbiased(few_bits.rotated(values.double().numpy().ravel()), kind)
+    )
     np.testing.assert_array_equal(out, expected)
 
 
@@ -92,7 +84,7 @@ def test_the_feedback_stays_bounded(kind):
     ranks, lag = [ErrorFeedback(FORMATS[kind]) for _ in range(2)], torch.zeros_like(moves[0, 0])
     lags = []
     for each in moves:
-        average(ranks, each, lag)
+        average_(lag, each, ranks)
         lags.append(lag.sub_(each.mean(dim=0)).clone())
     late = (x[-1000:].square().split(256, dim=-1) for x in (torch.stack(lags), moves))
     found = {
@@ -107,9 +99,9 @@ def test_unused_blocks_stay_and_used_ones_come_to_rest_without_subnormal_numbers
     moves = torch.randn(2, 4 * 256, generator=torch.Generator().manual_seed(0))
     moves[:, :511] = 0
     for index in range(1500):
-        average(ranks, moves * (index == 0), origin)
+        average_(origin, moves * (index == 0), ranks)
         assert not origin[:256].any()
     torch.testing.assert_close(origin, moves.mean(dim=0))
     for residual in ranks[0].residuals.values():
-        assert not unpack_blocks(pack_blocks(residual, kind), kind).any()
+        assert not unpack_blocks(pack_blocks(0 * residual, kind, residual.clone()), kind).any()
         assert residual[residual != 0].square().median() > torch.finfo().tiny

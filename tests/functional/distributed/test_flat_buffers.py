@@ -9,7 +9,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers
+from lightning_sgd.functional.distributed.flat_buffers import HEADER, FlatBuffers, runs
 from lightning_sgd.functional.precision import accumulation_dtype
 
 DTYPES = (torch.float32, torch.float64, torch.bfloat16, torch.float16, torch.complex64)
@@ -105,3 +105,36 @@ def test_nothing_to_pack_is_nothing_to_send():
     flat.unpack()
     assert flat.buffers == []
     assert flat.num_bytes == 0
+
+
+def padded(size, value):
+    return [value] * size + [0] * (-size % 256)
+
+
+def aligned(sizes):
+    flat = FlatBuffers([torch.full([size], 1.0 + i) for i, size in enumerate(sizes)], alignment=256)
+    flat.pack()
+    return flat
+
+
+@pytest.mark.parametrize("sizes", [[3, 0, 256, 300], [256, 5]])
+def test_aligned_buffers_lend_their_memory_and_are_saved_densely(sizes):
+    flat = aligned(sizes)
+    expected = [x for i, size in enumerate(sizes) for x in padded(size, 1 + i)]
+    assert flat.blocks[0].flatten().tolist() == expected
+    (saved,) = flat.to_dense().buffers
+    assert torch.equal(saved[HEADER:], torch.cat(flat.tensors))
+    assert (saved.data_ptr() == flat.buffers[0].data_ptr()) == (sizes[0] == 256)
+    saved = saved.clone()
+    for restore in flat.pack, lambda: flat.load([saved]):
+        flat.dense_scratch().buffers[0].fill_(torch.nan)
+        assert flat.views[0].isnan().all()
+        restore()
+        assert flat.blocks[0].flatten().tolist() == expected
+
+
+def test_a_run_spans_the_padding_but_no_other_tensor():
+    flat = aligned([3, 300, 7, 2])
+    tensors, views = ([x[0], x[1], x[3]] for x in (flat.tensors, flat.views))
+    found = [run.tolist() for _, (run,) in runs(tensors, views, alignment=256)]
+    assert found == [padded(3, 1) + [2] * 300, [4, 4]]

@@ -6,14 +6,16 @@ from typing import get_args
 import numpy as np
 import pytest
 import torch
-from support.few_bits import pack_blocks, unpack_blocks
+from support.few_bits import average_, pack_blocks, unpack_blocks
+from support.markers import in_full_matrix
 
 from lightning_sgd._tensors import devices
-from lightning_sgd.functional.distributed.block_layout import BlockLayout
+from lightning_sgd.functional.distributed.error_feedback import ErrorFeedback
 from lightning_sgd.functional.distributed.quantization import (
     FORMATS,
     Compression,
-    ErrorFeedback,
+    in_chunks,
+    rotate,
 )
 
 KINDS = ["bf16", "int8", "int4"]
@@ -61,7 +63,7 @@ def test_feedback_delivers_what_one_round_would_round_to_zero(kind, num_blocks):
     values[:, 0] = 1.0
     residual, total = torch.zeros_like(values), torch.zeros_like(values)
     for _ in range(20):
-        FORMATS[kind].accumulate_(total, FORMATS[kind].pack_(residual.add_(values)), 1.0)
+        total += unpack_blocks(pack_blocks(values, kind, residual), kind)
     torch.testing.assert_close(total + residual, 20 * values, rtol=0, atol=1e-12)
     assert (residual.abs() <= {"bf16": 2**-8, "int8": 1 / 254, "int4": 1 / 14}[kind] * 1.001).all()
 
@@ -79,15 +81,15 @@ def test_the_argument_offers_every_format():
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("length", [0, 5, 256, 1300])
-def test_a_vector_of_any_length_is_rounded_as_numpy_does(kind, length, monkeypatch):
+@pytest.mark.parametrize("num_blocks", [0, 1, 2, 5])
+def test_any_number_of_blocks_is_rounded_as_numpy_does(kind, num_blocks, monkeypatch):
     monkeypatch.setattr(devices, "CPU_CHUNK", 512)
-    values, wire = blocks(7), FORMATS[kind]
-    packed = wire.pack_(residual := values.clone())
-    vector = torch.linspace(-1, 1, length)
-    expected = vector + rounded(values, kind).flatten()[:length]
-    wire.add(vector, packed, out=vector)
-    assert torch.equal(vector, expected)
+    values = blocks(7)
+    packed = pack_blocks(values, kind, residual := torch.zeros_like(values))
+    origin = torch.linspace(-1, 1, 256 * num_blocks).view(-1, 256)
+    expected = origin + rounded(values, kind)[:num_blocks]
+    in_chunks(FORMATS[kind].apply, packed, origin, origin)
+    assert torch.equal(origin, expected)
     lost = (values - rounded(values, kind) - residual).abs().amax(1)
     assert (lost <= 2**-23 * values.abs().amax(1)).all()
 
@@ -104,7 +106,7 @@ def test_the_probe_finds_what_is_not_finite(kind, value):
 def test_the_feedback_of_unused_weights_never_becomes_subnormal(kind):
     residual = blocks(4)
     for _ in range(100):
-        packed = FORMATS[kind].pack_(residual)
+        packed = pack_blocks(torch.zeros(4, 256), kind, residual)
     assert not unpack_blocks(packed, kind).any()
     assert residual.abs().max() < 1e-29
     assert residual[residual != 0].abs().median() > torch.finfo().tiny
@@ -119,13 +121,37 @@ def test_three_ranks_lose_nothing_in_either_direction(kind):
     origin, exact = torch.zeros(2, 1000, dtype=torch.float64)
     for _ in range(10):
         moves = torch.randn(3, 1000, generator=generator, dtype=torch.float64)
-        pairs = zip(ranks, origin + moves, strict=True)
-        sent = torch.stack(
-            [x.pack(0, now, origin, BlockLayout([1000], 1), 3, is_finite=True) for x, now in pairs]
-        )
-        means = [x.combine(0, torch.float64, sent[:, i]) for i, x in enumerate(ranks)]
-        FORMATS[kind].add(origin, torch.cat(means), out=origin)
+        average_(origin, moves, ranks)
         exact += moves.mean(dim=0)
     owed = sum(x.residuals["sent 0"] for x in ranks) / 3
     owed += torch.cat([x.residuals["returned 0"] for x in ranks])
     torch.testing.assert_close(origin + owed.flatten()[:1000], exact, rtol=0, atol=1e-12)
+
+
+@pytest.mark.parametrize("is_finite", [True, in_full_matrix(False)])
+@pytest.mark.parametrize("kind", ALL)
+def test_each_function_of_a_format_is_one_graph(kind, is_finite):
+    wire, graphs = FORMATS[kind], []
+
+    def backend(graph, _):
+        graphs.append(graph)
+        return graph
+
+    def traced(function):
+        return torch.compile(function, fullgraph=True, backend=backend)
+
+    torch.compiler.reset()
+    origin, moved = torch.randn(2, 5, 256, generator=torch.Generator().manual_seed(0))
+    sent, returned = torch.zeros(6, 256), torch.zeros(3, 256)
+    rows = torch.empty(6, wire.block_bytes, dtype=torch.uint8)
+    mean, out = torch.empty_like(rows[:3]), torch.empty(3, 256)
+    traced(wire.encode)(origin + moved, origin, sent, rows, is_finite=is_finite)
+    traced(wire.combine)(rows.view(2, 3, -1), returned, mean)
+    traced(wire.apply)(mean, origin[:3], out)
+    assert len(graphs) == 3
+    assert torch.equal(out, origin[:3] + unpack_blocks(mean, kind))
+    # What has arrived and what waits add up to the mean. The sixth block has not moved.
+    owed = sent.view(2, 3, 256).mean(dim=0) + returned
+    owed = rotate(owed) if wire.is_rotated else owed
+    expected = torch.cat([moved, torch.zeros(1, 256)]).view(2, 3, 256).mean(dim=0)
+    torch.testing.assert_close(out - origin[:3] + owed, expected)
