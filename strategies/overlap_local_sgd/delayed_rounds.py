@@ -125,7 +125,7 @@ class DelayedRound(Round):
             else:
                 state["mean"] = mean.to_dense().buffers
             del mean  # before the origin is copied
-        return state | {"outer": super().state_dict()}
+        return {"outer": super().state_dict()} | state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> bool:
         """Restore :meth:`state_dict`, and tell whether all of it could be used."""

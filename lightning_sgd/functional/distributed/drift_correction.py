@@ -88,7 +88,8 @@ def pack_gradient(mean_gradient: Tensor, num_workers: int) -> Tensor:
 def mean_of_parts(parts: Tensor, dtype: torch.dtype) -> Tensor:
     """Average the same part of all workers' :func:`pack_gradient`, and encode the mean again."""
     mean = torch.empty_like(parts[0])
-    in_chunks(INT4.combine, parts, parts.new_zeros(len(mean), BLOCK, dtype=dtype), mean)
+    errors = parts.new_zeros(len(mean), BLOCK, dtype=dtype)
+    in_chunks(INT4.combine, parts, errors, mean, num_chunks=2)
     return mean
 
 

@@ -69,7 +69,8 @@ class ErrorFeedback:
         """Return the packed mean of the rows that this rank has received."""
         out = torch.empty_like(rows[0])
         errors = self._residual(f"returned {index}", len(out), rows, dtype)
-        in_chunks(self.wire.combine, rows, errors, out)
+        # Fewer at a time, since training may be using the memory of the device meanwhile.
+        in_chunks(self.wire.combine, rows, errors, out, num_chunks=2)
         return out
 
     def _residual(self, key: str, num_blocks: int, like: Tensor, dtype: torch.dtype) -> Tensor:

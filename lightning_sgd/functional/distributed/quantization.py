@@ -78,11 +78,16 @@ class WireFormat(ABC):
         """Return a scalar that is finite only if all stored numbers are, without decoding them."""
 
 
-def in_chunks(function: Callable[..., None], *tensors: Tensor, **settings: Any) -> None:
-    """Call a function of blocks on some at a time, so that its temporaries stay small; its output comes last."""
+def in_chunks(
+    function: Callable[..., None], *tensors: Tensor, num_chunks: int = 3, **settings: Any
+) -> None:
+    """Call a function of blocks on some at a time, so that its temporaries stay small; its output comes last.
+
+    Args:
+        num_chunks: How many a device takes in one call, which costs up to 27 launches, and 9 bytes per element.
+    """
     out = tensors[-1]
-    # On a device, each chunk costs up to 25 launches, and each of its elements up to 9 bytes.
-    size = max(1, (devices.CPU_CHUNK if out.is_cpu else 3 * devices.CHUNK) // BLOCK)
+    size = max(1, (devices.CPU_CHUNK if out.is_cpu else num_chunks * devices.CHUNK) // BLOCK)
     for first in range(0, len(out), size):
         function(*(x[..., first : min(first + size, len(out)), :] for x in tensors), **settings)
 
