@@ -24,7 +24,7 @@ from torch import Tensor
 
 from lightning_sgd._inputs.arguments import check_arguments
 from lightning_sgd._inputs.validation import expect, expect_one_of, expect_whole, warn_no_effect
-from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, elements
+from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers, distance, elements
 from lightning_sgd.functional.distributed.gossip_pga import (
     AdaptivePeriod,
     Smoothed,
@@ -330,8 +330,11 @@ class GossipPGAStrategy(ParameterAveragingStrategy):
         )
         round_ = self._rounds[replica]
         exchange = round_.start(0, replica.flat)  # which leaves the mean in these buffers
-        is_finite = self._mixers[replica.index].exchange.means_are_finite
-        self._moved[replica.index] = replica.distance(is_finite=is_finite) if measure else None
+        moved = None
+        if measure:
+            is_finite = self._mixers[replica.index].exchange.means_are_finite
+            moved = distance(replica.tensors, exchange.weights.views, is_finite=is_finite)
+        self._moved[replica.index] = moved
         round_.finish(exchange)
         self._after_round(replica)
         for tensor in replica.extra_tensors:

@@ -12,7 +12,6 @@ from torch.optim import Optimizer
 
 from lightning_sgd.functional.distributed.flat_buffers import (
     FlatBuffers,
-    distance,
     elements,
     same_tensors,
     unique,
@@ -134,10 +133,6 @@ class OptimizerParameters:
         """Record that all ranks have the same weights."""
         self.num_since = 0
         self.is_shared = True
-
-    def distance(self, *, is_finite: bool = False) -> Tensor:
-        """Return the distance of the parameters from the contents of the buffers."""
-        return distance(self.tensors, self.flat.views, is_finite=is_finite)
 
     def release(self) -> None:
         """Free the buffers until they are needed again."""

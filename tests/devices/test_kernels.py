@@ -65,10 +65,10 @@ def count(root, monkeypatch):
 )
 def test_an_int4_round_costs_less_than_the_limits(name, num_host_passes, peak, count):
     found = count(name)
-    assert 100 < found.launches <= 600
+    assert 100 < found.launches <= 250
     assert 2 < found.on_device <= 10
     assert found.on_host == pytest.approx(num_host_passes * PACKED / 4, abs=0.005)
-    assert found.peak < peak + 1.5 * PADDING + 0.01  # of the error feedback
+    assert found.peak < peak + 3.5 * PADDING + 0.01  # of weights, origin and error feedback
 
 
 @pytest.mark.full_matrix
@@ -76,7 +76,7 @@ def test_fewer_bits_with_compensation_cost_less_than_the_limits(count):
     names = "int4", "int2, compensated", "int1, compensated"
     int4, *others = (count(f"Local SGD, period 4, {name}") for name in names)
     for found in others:
-        assert 100 < found.launches <= 600
+        assert 100 < found.launches <= 300
         assert found.on_device <= 11  # rotation, unbiased scale and slow feedback each take passes
         assert found.peak < int4.peak + 0.01  # its matrix, beside a model of 4 MB
 

@@ -83,8 +83,7 @@ def in_chunks(
 ) -> None:
     """Call a function of blocks on some at a time, so that its temporaries stay small; its output comes last.
 
-    Args:
-        num_chunks: How many a device takes in one call, which costs up to 27 launches, and 9 bytes per element.
+    A device takes ``num_chunks`` in one call, which costs some 25 launches, and up to 9 bytes per element.
     """
     out = tensors[-1]
     size = max(1, (devices.CPU_CHUNK if out.is_cpu else num_chunks * devices.CHUNK) // BLOCK)
@@ -239,9 +238,9 @@ class _FewBits(WireFormat):
         levels, norms = self._round(fed, out)
         errors.lerp_(fed, 1 / _DELAY)
         along = fed.mul_(levels).sum(dim=1, keepdim=True).mul_(_DELAY).clamp_(min=_SMALLEST_SCALE)
-        scales = torch.div(norms.square_(), along, out=_new_scales(norms))
-        errors.addcmul_(levels, scales, value=-1)
-        out[:, -2:] = scales.view(torch.uint8)
+        out[:, -2:] = torch.div(norms.square_(), along, out=_new_scales(norms)).view(torch.uint8)
+        # From the bytes: a compiler would skip the rounding of a scale that stays in its kernel.
+        errors.addcmul_(levels, self._scales(out), value=-1)
 
     def _round(self, blocks: Tensor, out: Tensor) -> tuple[Tensor, Tensor]:
         """Write the codes of the nearest levels, and return these levels and the norms of the blocks."""
