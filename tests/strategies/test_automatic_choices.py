@@ -21,6 +21,7 @@ from lightning_sgd import (
 )
 from lightning_sgd._run.finding import full_text
 from lightning_sgd._run.message import advice_lines
+from lightning_sgd.strategies._averaging.compensation import Compensation
 from lightning_sgd.strategies._averaging.scaled_step import ScaledStep
 from lightning_sgd.strategies._checkpoints.contents import KEY, with_ranks
 
@@ -155,9 +156,9 @@ def test_other_values_are_rejected(value):
 
 def with_optimizer(strategy, make, **settings):
     built = chosen(strategy, **settings)
-    built._compensation.steps = {
-        0: ScaledStep(make([torch.nn.Parameter(torch.ones(3, 5))]), warns=False)
-    }
+    built._compensation = Compensation(built._rounds, is_on=built._uses_measured_factor)
+    optimizer = make([torch.nn.Parameter(torch.ones(3, 5))])
+    built._compensation.steps = {0: ScaledStep(optimizer, warns=False)}
     return built
 
 

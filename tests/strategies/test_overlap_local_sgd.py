@@ -275,7 +275,7 @@ class Anchored(Regression):
         (anchored,) = self.trainer.strategy._rounds
         (anchor,), (motion,) = anchored.origin.flats, anchored.update.motions
         mine = {param.untyped_storage().data_ptr() for param in self.parameters()}
-        for each in (motion.models, anchor, motion.velocity):
+        for each in (*anchored._models.values(), anchor, motion.velocity):
             assert not mine & {b.untyped_storage().data_ptr() for b in each.buffers}
 
     def on_fit_end(self):
