@@ -64,8 +64,8 @@ __all__ = ["InitialWeights", "ParameterAveragingStrategy", "StartMethod"]
 class ParameterAveragingStrategy(ScheduledStrategy, ABC):
     """Trains one model per replica, without a wrapper; gradients are averaged only inside a replica.
 
-    A subclass says what happens after an optimizer step (:meth:`after_step`), mostly by calling :meth:`average`. This
-    class creates the rounds and their observers, the mean of the models, and what each rank needs to resume.
+    A subclass says what happens after an optimizer step (:meth:`after_step`), mostly by calling :meth:`synchronize`.
+    This class creates the rounds and their observers, the mean of the models, and what each rank needs to resume.
     """
 
     averaged_model: MeanModel | None
@@ -91,10 +91,10 @@ class ParameterAveragingStrategy(ScheduledStrategy, ABC):
         if replica.num_steps <= self.warmup_steps:
             replica.share()
         elif (fragment := self._due_fragment(replica)) is not None:
-            self.average(replica, fragment)
+            self.synchronize(replica, fragment)
         self._peak_bytes.end_step(self.traffic)
 
-    def average(self, replica: OptimizerParameters, fragment: int = 0) -> None:
+    def synchronize(self, replica: OptimizerParameters, fragment: int = 0) -> None:
         """Run the round of a fragment, and then its observers; all ranks call this together."""
         self._rounds.synchronize(replica, fragment)
         self._after_round(replica, fragment)

@@ -359,9 +359,9 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
             factor = 1 / effective_step(self.pullback, self.anchor_momentum)
             self._phases.scope.callback(self._compensation.steps[replica].scale(factor))
 
-    def average(self, replica: OptimizerParameters, fragment: int = 0) -> None:
+    def synchronize(self, replica: OptimizerParameters, fragment: int = 0) -> None:
         """Continue from the mean that has arrived, and start the next."""
-        super().average(replica, fragment)
+        super().synchronize(replica, fragment)
         if not self.in_background:
             self._wait()
 

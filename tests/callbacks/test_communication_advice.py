@@ -48,7 +48,7 @@ class Clock(Callback):
         dist.batch_isend_irecv = self.taking(dist.batch_isend_irecv, self.message)
         dist.all_to_all_single = self.taking(dist.all_to_all_single, self.all_pairs)
         local_sgd = lightning_sgd.LocalSGDStrategy
-        local_sgd.average = self.taking(local_sgd.average, lambda *_: ENCODING)
+        local_sgd.synchronize = self.taking(local_sgd.synchronize, lambda *_: ENCODING)
 
     def taking(self, function, seconds):
         def call(*args, **kwargs):
