@@ -66,7 +66,7 @@ def count(root, monkeypatch):
 def test_an_int4_round_costs_less_than_the_limits(name, num_host_passes, peak, count):
     found = count(name)
     assert 100 < found.launches <= 250
-    assert 2 < found.on_device <= 10
+    assert 2 < found.on_device <= 10 * (1 + PADDING)  # every pass includes the padding
     assert found.on_host == pytest.approx(num_host_passes * PACKED / 4, abs=0.005)
     assert found.peak < peak + 3.5 * PADDING + 0.01  # of weights, origin and error feedback
 
@@ -77,7 +77,8 @@ def test_fewer_bits_with_compensation_cost_less_than_the_limits(count):
     int4, *others = (count(f"Local SGD, period 4, {name}") for name in names)
     for found in others:
         assert 100 < found.launches <= 300
-        assert found.on_device <= 11  # rotation, unbiased scale and slow feedback each take passes
+        # Rotation, unbiased scale and slow feedback each take passes.
+        assert found.on_device <= 11 * (1 + PADDING)
         assert found.peak < int4.peak + 0.01  # its matrix, beside a model of 4 MB
 
 

@@ -192,7 +192,9 @@ class _Int4(_Int8):
         return torch.add(low, high, alpha=16).add_(17 * self.most)
 
     def _levels(self, codes: Tensor) -> Tensor:
-        return torch.cat([codes >> 4, codes & 15], dim=1).sub_(self.most).view(torch.int8)
+        halves = codes[:, None] >> _constant((4, 0), torch.uint8, codes.device)[:, None]
+        halves[:, 1].bitwise_and_(15)
+        return halves.flatten(1).sub_(self.most).view(torch.int8)
 
 
 class _FewBits(WireFormat):
