@@ -44,9 +44,9 @@ STEPS_EXPONENT = 9.4
 
 KERNELS: Mapping[str | None, tuple[float, float]] = {
     None: (240, 9.2),
-    "int4": (1720, 37.6),
-    "int2": (2100, 46.0),
-    "int1": (2052, 42.0),
+    "int4": (1048, 38.4),
+    "int2": (1308, 46.4),
+    "int1": (1228, 42.4),
 }
 """Launches and model sizes moved per round of a billion parameters, with a quarter of a matching of the second moments.
 
