@@ -58,7 +58,7 @@ def arguments_of(found):
 
 @pytest.mark.parametrize(("backend", "hops"), [("gloo", 2), ("nccl", 5)])
 @pytest.mark.parametrize(
-    ("device", "encoding"), [("cpu", 46e6 / 11e9), ("gpu", 2100 / 4000 * 8e-6 + 46e6 / 1.5e12)]
+    ("device", "encoding"), [("cpu", 46.4e6 / 11e9), ("gpu", 1308 / 4000 * 8e-6 + 46.4e6 / 1.5e12)]
 )
 def test_a_slow_link_by_hand(planned, root, backend, hops, device, encoding):
     words = "--samples", "4M", "--bandwidth", "80mbit", "--backend", backend, "--device", device
@@ -301,7 +301,7 @@ def test_the_ranks_of_one_elastic_replica_are_not_taken_for_the_cluster(command,
 
 def test_a_node_is_a_replica(planned):
     found = planned(*CLUSTER, "--bandwidth", "16gbit")
-    sent, encoding = 1.5e9 * 66 / 256, 0.005 + 2100 * 8e-6 + 46 * 4e9 / 1.5e12
+    sent, encoding = 1.5e9 * 66 / 256, 0.005 + 1308 * 8e-6 + 46.4 * 4e9 / 1.5e12
     step = 0.9 + 0.07 + (sent / 2e9 + 0.035 + encoding) / 4
     assert found["seconds"] == pytest.approx(40_000 * step)
     # A round joins slices, and keeps error feedback for them.
