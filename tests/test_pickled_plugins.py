@@ -151,7 +151,7 @@ def test_overlap_that_0_7_0_has_pickled_compensates_as_it_did(case, is_measured,
     old.lr_compensation = True
     monkeypatch.setattr(type(old), "num_replicas", 4)
     old.choose(None)
-    assert old._uses_measured_factor() == is_measured
+    assert old._is_measured() == is_measured
 
 
 @pytest.mark.parametrize(

@@ -236,7 +236,7 @@ def _buffer_means(old: Any) -> BufferMeans:
 
 def _compensation(old: Any) -> Compensation:
     if not isinstance(vars(old)["_rounds"], Rounds):  # an empty list, before 0.5.0
-        vars(old)["_rounds"] = Rounds([], RoundSettings())
+        _assign(old, {"_rounds": Rounds([], RoundSettings())})
     compensation = Compensation(vars(old)["_rounds"])
     compensation.steps = _take(old, "_scaled_steps", {})
     return compensation
@@ -428,19 +428,11 @@ RENAMED: dict[type, dict[str, str]] = {
 }
 """By class, the present name of each attribute that pickles hold under another one."""
 
-RENAMED_METHODS: dict[type, dict[str, str]] = {
-    ParameterAveragingStrategy: {"_is_measured": "compensates"},
-}
-"""Likewise for bound methods, which the unpickler looks up in the class."""
-
 
 def complete_old_pickles() -> None:
     """Let the classes of the tables apply them whenever they are unpickled."""
     for cls in DEFAULTS.keys() | RENAMED.keys():
         cls.__setstate__ = partialmethod(_set_state, cls)  # type: ignore[attr-defined]  # `object` has none
-    for cls, new_names in RENAMED_METHODS.items():
-        for name, new_name in new_names.items():
-            setattr(cls, name, getattr(cls, new_name))
 
 
 def _set_state(self: Any, cls: type[Any], state: Any) -> None:

@@ -133,10 +133,10 @@ class Codec(ABC):
     def start(self, weights: FlatBuffers, fragment: int, *, is_finite: bool) -> Pending[Mean]:
         """Start the exchange; all ranks call this together."""
 
-    def follow(self, tensors: list[Tensor]) -> None:  # noqa: B027  # optional
+    def follow(self, tensors: list[Tensor]) -> None:  # noqa: B027  # an optional hook
         """Expect other parameters from now on."""
 
-    def relayout(self, fragment: int, before: Places) -> None:  # noqa: B027  # optional
+    def relayout(self, fragment: int, before: Places) -> None:  # noqa: B027  # an optional hook
         """Move the state of a fragment to the present places of the origin; a collective in the replica."""
 
 

@@ -293,7 +293,7 @@ class ParameterAveragingStrategy(ScheduledStrategy, ABC):
             self._rounds,
             self._start_sums,
             num_replicas=self.num_replicas,
-            is_on=self._uses_measured_factor,
+            is_on=self._is_measured,
             is_requested="lr_compensation" not in self._automatic,
         )
         self._optimizer_state = self._make_optimizer_state()
@@ -385,8 +385,9 @@ class ParameterAveragingStrategy(ScheduledStrategy, ABC):
         self._rounds.restart(set(reloaded), differ and not self._rounds.settings.is_elastic)
         for observer in self._observers:
             observer.restart(set(reloaded))
-        for replica in self.replicas if differ else ():
-            replica.diverge()
+        if differ:
+            for replica in self.replicas:
+                replica.diverge()
 
     def teardown(self) -> None:
         """Free the buffers."""
@@ -441,7 +442,8 @@ class ParameterAveragingStrategy(ScheduledStrategy, ABC):
         """Tell whether any optimizer's steps are scaled."""
         return self._compensation.is_measured()
 
-    def _uses_measured_factor(self) -> bool:
+    def _is_measured(self) -> bool:
+        """Tell whether optimizers that normalize their steps get a measured factor. Pickles hold this name."""
         return self.lr_compensation and self.num_replicas > 1
 
     @property

@@ -37,14 +37,14 @@ class Update(ABC):
     def __init__(self, meter: ShorteningMeter) -> None:
         self.meter = meter
 
-    def prepare(self, weights: FlatBuffers, fragment: int, *, is_finite: bool) -> None:  # noqa: B027  # optional
+    def prepare(self, weights: FlatBuffers, fragment: int, *, is_finite: bool) -> None:  # noqa: B027  # an optional hook
         """Act on the packed weights before they are sent."""
 
     @abstractmethod
     def apply(self, exchange: Exchange, mean: Mean, *, is_finite: bool) -> None:
         """Let a mean take effect."""
 
-    def relayout(self, before: list[Tensor]) -> None:  # noqa: B027  # optional
+    def relayout(self, before: list[Tensor]) -> None:  # noqa: B027  # an optional hook
         """Follow the origin, which has held other parameters until now."""
 
     @abstractmethod

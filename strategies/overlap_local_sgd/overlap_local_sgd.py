@@ -277,8 +277,8 @@ class OverlapLocalSGDStrategy(ParameterAveragingStrategy):
     def _choices(self) -> dict[str, Any]:
         return super()._choices() | {"measures_anchor": self._measures_anchor}
 
-    def _uses_measured_factor(self) -> bool:
-        return super()._uses_measured_factor() and (self._measures_anchor or not self._has_anchor)
+    def _is_measured(self) -> bool:
+        return super()._is_measured() and (self._measures_anchor or not self._has_anchor)
 
     def compensates(self) -> bool:
         """Tell whether any optimizer's steps are scaled, as all are under the anchor."""

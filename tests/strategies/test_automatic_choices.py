@@ -85,7 +85,7 @@ def test_a_saved_period_stays_unless_it_is_too_long_for_more_replicas(before, af
 def test_any_argument_of_the_anchor_selects_it(settings, rule):
     strategy = chosen(partial(OverlapLocalSGDStrategy, **settings))
     assert (strategy.outer_optimizer, strategy.state_policy) == (rule, "match")
-    assert strategy._uses_measured_factor()
+    assert strategy._is_measured()
 
 
 @pytest.mark.parametrize("name", ["local_sgd", "gossip_pga", "overlap_local_sgd"])
@@ -123,13 +123,13 @@ def test_the_anchor_of_0_7_0_gets_no_measured_factor(released):
     saved_config = chosen(partial(make, 2, 0.6, 0.7, outer_optimizer="average"))
     for strategy in first, chosen(make, 4, checkpoint_of(first)), saved_config:
         assert strategy.compensates()
-        assert (strategy._uses_measured_factor(), strategy.state_policy) == (False, "keep")
+        assert (strategy._is_measured(), strategy.state_policy) == (False, "keep")
 
 
 def test_the_anchor_with_all_of_the_papers_arguments_gets_the_defaults():
     strategy = chosen(partial(OverlapLocalSGDStrategy, 2, 0.6, 0.7, outer_optimizer="average"))
     assert strategy.compensates()
-    assert (strategy._uses_measured_factor(), strategy.state_policy) == (True, "match")
+    assert (strategy._is_measured(), strategy.state_policy) == (True, "match")
 
 
 @pytest.mark.parametrize("other", [None, "byzantine", "gossip_pga"])
@@ -156,7 +156,7 @@ def test_other_values_are_rejected(value):
 
 def with_optimizer(strategy, make, **settings):
     built = chosen(strategy, **settings)
-    built._compensation = Compensation(built._rounds, is_on=built._uses_measured_factor)
+    built._compensation = Compensation(built._rounds, is_on=built._is_measured)
     optimizer = make([torch.nn.Parameter(torch.ones(3, 5))])
     built._compensation.steps = {0: ScaledStep(optimizer, warns=False)}
     return built
