@@ -109,8 +109,8 @@ def encoding_seconds(num_parameters: float, compression: str | None, device: str
     """Return the time for which one exchange occupies the device: packing, quantizing, averaging and unpacking.
 
     Example:
-        >>> round(encoding_seconds(1e9, "int2", "gpu"), 4)  # 5 ms, 17 ms of launches, and 184 GB
-        0.1445
+        >>> round(encoding_seconds(1e9, "int2", "gpu"), 4)  # 5 ms, 10 ms of launches, and 186 GB
+        0.1392
     """
     launches, sizes = KERNELS.get(compression, KERNELS["int4"])
     per_launch, rate = DEVICES[device]
