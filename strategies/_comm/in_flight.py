@@ -15,12 +15,11 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
+from lightning_sgd.strategies._comm.failures import FailureReports, is_failed_exchange
 from lightning_sgd.strategies._comm.stopwatch import Stopwatch
 
 if TYPE_CHECKING:
     from datetime import timedelta
-
-    from lightning_sgd.strategies._comm.failures import FailureReports
 
 FAN_OUT = 16
 """Children of a rank in a tree: an all-reduce takes two hops for 17 ranks, and four for 273."""
@@ -96,7 +95,8 @@ class ThreadedWork:
                 work.wait()
             run()
         except Exception as error:  # raised by `wait`
-            self._error = error
+            # Even cleared frames keep their closures, and so a group whose closing must alert the other ranks.
+            self._error = error.with_traceback(None) if is_failed_exchange(error) else error
 
     @property
     def is_running(self) -> bool:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import time
 from datetime import timedelta
 
@@ -9,6 +11,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from support.processes import run_ranks
+from support.rank_processes import run_as_torchrun
 from support.waiting import HANG_SECONDS, HANG_TIMEOUT, short_timeout, wait_until
 
 from lightning_sgd.functional.distributed.flat_buffers import FlatBuffers
@@ -180,6 +183,28 @@ def test_the_rank_that_waits_gives_up_in_time_and_names_place_and_rank(tmp_path,
     assert f"Rank 0 could not finish the exchange of {place} after step 7." in message
     assert "Rank 1 does not answer: killed, stopped, or unreachable." in message
     assert seconds < HANG_SECONDS  # its own timeout, not that of the default group
+
+
+@pytest.mark.drill
+@pytest.mark.ranks
+def test_a_rank_that_starts_after_a_death_frees_those_that_wait_for_it(tmp_path):
+    def work(rank):
+        dist.init_process_group("gloo", timeout=HANG_TIMEOUT)
+        ours = exchange()
+        ours.start_sums([1.0], 0).get()
+        (tmp_path / f"ready.{rank}").touch()
+        wait_until(lambda: len(list(tmp_path.glob("ready.*"))) == 3)
+        if rank == 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+        if rank == 0:
+            # Once gloo has noticed the death, an operation fails at its start, not when it is waited for.
+            with pytest.raises(RuntimeError):
+                ours.messages.recv([torch.zeros(1)], 1, 9).wait()
+        ours.start_sums([1.0], 1).get()
+
+    outcomes = run_as_torchrun(work, 3, tmp_path)
+    for rank in (0, 2):
+        assert "after step 1. Rank 1 does not answer" in outcomes[rank].error
 
 
 def test_who_is_to_blame():
